@@ -32,6 +32,7 @@ REFUSES_NAN = {
     "model/state_values.py",
 }  # which has a spelling of its own for it
 HASHED = {"checkpoint/commit.py"}  # a specification, which is finite
+WITHOUT_FLOATS = {"launcher/result_files.py", "launcher/volume_files.py"}  # Names, sizes and steps.
 NOT_FINITE = [math.nan, math.inf, -math.inf]
 
 
@@ -47,7 +48,7 @@ def test_only_listed_modules_write_json() -> None:
         for path in SOURCE.rglob("*.py")
         if re.search(r"\bjson\.dumps?\(|\bimport dumps\b|dump_json\(", path.read_text())
     }
-    assert found == BETWEEN_PROCESSES | REFUSES_NAN | HASHED
+    assert found == BETWEEN_PROCESSES | REFUSES_NAN | HASHED | WITHOUT_FLOATS
     for name in REFUSES_NAN:
         text = (SOURCE / name).read_text()
         assert text.count("json.dumps(") == text.count("allow_nan=False"), name

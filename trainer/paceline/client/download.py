@@ -1,7 +1,6 @@
 """Write a training's results into a local folder, without overwriting anything unasked or leaving that folder."""
 
 import hashlib
-import json
 import os
 import shutil
 import tempfile
@@ -13,6 +12,7 @@ from paceline.checkpoint.manifest import sha256
 from paceline.client.storage import Storage
 from paceline.launcher.result_files import Index, ResultFile
 from paceline.model import weight_files
+from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role
 
@@ -115,7 +115,7 @@ class Download:
     def _receive(self, store: Storage, folder: str, files: Mapping[str, ResultFile]) -> None:
         self._needed += sum(file.size for file in files.values())
         with tempfile.TemporaryFile() as request:
-            request.write(json.dumps({path: file.size for path, file in files.items()}).encode())
+            request.write(json_text.dumps({path: file.size for path, file in files.items()}).encode())
             request.seek(0)
             pieces = _Pieces(store.stream("read-results", folder, source=request))
             for path, file in files.items():

@@ -16,6 +16,7 @@ from paceline.client.storage import Location
 from paceline.client.training_info import TrainingInfo
 from paceline.launcher.result_files import UID, Results
 from paceline.reports.sources.run_folders import RUNS
+from paceline.telemetry import json_text
 from paceline_core import results_policy
 from paceline_core.errors import SpecError
 
@@ -99,5 +100,5 @@ def record(api: Api, training: TrainingInfo) -> None:
     with suppress(KubectlError):
         api.delete("configmaps", name)
     if (stored := Stored.of(training)) is not None:
-        data = {"url": stored.location.url, "pod": json.dumps(stored.location.like), "uid": stored.uid}
+        data = {"url": stored.location.url, "pod": json_text.dumps(stored.location.like), "uid": stored.uid}
         api.create("configmaps", {"metadata": {"name": name, "labels": LABELS}, "data": data})
