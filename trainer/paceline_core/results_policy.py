@@ -1,4 +1,4 @@
-"""Where a training's pods leave their results: the final weights, and the files that the script wrote."""
+"""The policy for keeping a training's results: the final weights, and the files that the script wrote."""
 
 from pydantic import Field
 

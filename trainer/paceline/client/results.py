@@ -27,7 +27,7 @@ POD = re.compile(r"(worker|ps)-\d+")
 
 @dataclass(frozen=True)
 class Target:
-    """Where and how to write results. Without a folder, they get one in ./runs."""
+    """The destination of a download. The default folder is in ./runs."""
 
     folder: Path | None = None
     overwrite: bool = False
