@@ -2,6 +2,8 @@
 
 import logging
 import math
+import subprocess
+import sys
 from collections.abc import Iterator
 from decimal import Decimal
 from fractions import Fraction
@@ -165,3 +167,24 @@ def test_training_continues_after_invalid_values(run: Run, strategy: str) -> Non
     assert [w["applied"] + w["rejected"] for w in outcome.result["workers"]] == [10, 10]
     assert all(w["loss"] is not None for w in outcome.result["workers"])
     assert len((outcome.folder / "steps.csv").read_text().splitlines()) == 21
+
+
+DTENSORS = """
+import torch, torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Partial, Replicate
+from paceline.telemetry.worker.reported_values import ReportedValues
+dist.init_process_group("simccl", store=dist.HashStore(), rank=0, world_size=1)
+mesh = init_device_mesh("sim", (1,))
+local = torch.tensor(2.5, device="sim")
+values = {kind.__name__: DTensor.from_local(local, mesh, [kind()]) for kind in (Replicate, Partial)}
+print({name: float(value) for name, value in ReportedValues().checked(values).items()})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("on_device")
+def test_dtensor_on_a_device_is_reported_only_if_replicated() -> None:
+    done = subprocess.run([sys.executable, "-c", DTENSORS], capture_output=True, text=True, timeout=200)
+    assert done.stdout == "{'Replicate': 2.5}\n", done.stderr
+    assert "'Partial' is a DTensor of which this worker has only a part" in done.stderr
