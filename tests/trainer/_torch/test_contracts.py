@@ -233,6 +233,26 @@ def test_private_gloo_group_works_without_a_default_group():
     assert not dist.is_initialized()
 
 
+BINDS_NCCL = """
+import contextlib, datetime, os, torch, torch.distributed as dist
+from paceline._torch import process_groups
+options = dist.ProcessGroupNCCL.Options()
+options.enable_reconfigure = True  # Such a group can be created without a driver.
+dist.ProcessGroupNCCL.Options = lambda: options
+torch.cuda.device = contextlib.nullcontext
+timeout = datetime.timedelta(seconds=30)
+group = process_groups.accelerator_group("nccl", dist.HashStore(), 1, 4, timeout, torch.device("cuda", 2))
+print(group.bound_device_id, flush=True)
+os._exit(0)  # The group's destructor needs the driver.
+"""
+
+
+@pytest.mark.skipif(compat.find(process_groups.NCCL2) is None, reason="machine: this NCCL backend binds no device")
+def test_unregistered_nccl_group_is_bound_to_the_given_gpu():
+    done = subprocess.run([sys.executable, "-c", BINDS_NCCL], capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["cuda:2"], done.stderr
+
+
 @pytest.mark.usefixtures("without_private_apis")
 def test_missing_apis_disable_features_with_one_warning_each(caplog):
     tensor = torch.zeros(2)

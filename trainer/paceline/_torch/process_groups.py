@@ -18,6 +18,7 @@ C10D = "torch.distributed.distributed_c10d"
 GROUP_COUNT = f"{C10D}:_world.group_count"
 REBUILD_APIS = (GROUP_COUNT, f"{C10D}:_world.pg_map", f"{C10D}:ProcessGroup._get_sequence_number_for_group")
 SET_TIMEOUT = "torch.distributed:set_timeout"
+NCCL2 = f"{C10D}:ProcessGroupNCCL2"
 LAZY_INIT = "TORCH_GLOO_LAZY_INIT"
 
 
@@ -113,7 +114,9 @@ def accelerator_group(backend: str, store: Any, rank: int, size: int, timeout: t
         if built_in is not None:
             options = built_in.Options()
             options._timeout = timeout
-            return built_in(store, rank, size, options)
+            # This implementation ignores the current device, and by default takes the GPU with the rank's index.
+            binding = {"device_id": device} if built_in is compat.find(NCCL2) else {}
+            return built_in(store, rank, size, options, **binding)
         plugin = compat.required(f"{C10D}:Backend._plugins", f"the backend {backend}").get(backend.upper())
         if plugin is None or plugin.extended_api:
             raise UsageError(
