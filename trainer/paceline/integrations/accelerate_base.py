@@ -15,6 +15,8 @@ from paceline.model.description import NEEDS_WHOLE_MODEL
 from paceline.worker.framework_loop import clip_grad_norm
 from paceline_core.errors import UsageError
 
+environment.only_on_local_main(accelerate.PartialState, "is_local_main_process")
+
 
 class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
     """An Accelerator that leaves gradient averaging to Paceline. It adds no state, and needs a Paceline worker."""

@@ -65,3 +65,14 @@ def prepare_for_accelerate() -> None:
     os.environ.setdefault("MASTER_ADDR", LOOPBACK)  # Accelerate requires it, but nothing connects to it.
     if not devices:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # Otherwise Accelerate trains alone on a CPU.
+
+
+def only_on_local_main(owner: type, *names: str) -> None:
+    """Make a framework's boolean properties False on all but the first worker of each pod.
+
+    The frameworks derive them from LOCAL_RANK, which is 0 in every worker that sees only its own GPU.
+    """
+    if local_rank() != 0:
+        for name in names:
+            getattr(owner, name)  # This fails if the framework has renamed it.
+            setattr(owner, name, False)

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 import transformers
 
+from paceline import local_rank
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
 from paceline.integrations.trainer_progress import TrainerProgress
@@ -25,6 +26,7 @@ EVALUATION_METRIC = re.compile(r"eval_.*(?<!_per_second)(?<!time)")
 log = logging.getLogger("paceline")
 
 environment.prepare_for_accelerate()
+environment.only_on_local_main(transformers.TrainingArguments, "should_log", "should_save")
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -59,6 +61,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.args.average_tokens_across_devices = False
             if self.args.process_index == 0:
                 log.warning("average_tokens_across_devices is off, because %s does not average each step", spec.mode)
+
+    def is_local_process_zero(self) -> bool:
+        """Return True on the first worker of each pod, even if all of them have the device index 0."""
+        return bool(super().is_local_process_zero()) and local_rank() == 0
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: torch.device) -> Any:
         """Fetch the batches of one step, and mark the step's start before their tokens are counted."""

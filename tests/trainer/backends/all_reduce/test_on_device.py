@@ -145,3 +145,32 @@ def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):
     result = json.loads((tmp_path / "run/result.json").read_text())
     assert [restart["alone"] for restart in result["restarts"]] == [False]
     assert [worker["step"] for worker in result["workers"]] == [result["version"]] * 2
+
+
+TRAINER = """
+import json, torch, torch_sim.accelerate, transformers, paceline
+from paceline.integrations.transformers import Trainer
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum(dim=1).mean()}
+arguments = transformers.TrainingArguments(
+    "out", per_device_train_batch_size=1, max_steps=2, save_on_each_node=True, save_strategy="no", optim="sgd",
+    learning_rate=1.0, lr_scheduler_type="constant", max_grad_norm=0.0, dataloader_pin_memory=False,
+)
+model = Net(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+trainer = Trainer(model, arguments, train_dataset=[{"x": torch.tensor([x])} for x in (1.0, 2.0, 4.0, 8.0)])
+trainer.train()
+is_main = [
+    trainer.accelerator.is_local_main_process, trainer.state.is_local_process_zero, arguments.should_save,
+    arguments.should_log,
+]
+seen = paceline.all_gather([str(model.weight.device), model.weight.item(), arguments.local_process_index, is_main])
+print("FOUND", json.dumps(seen))
+"""
+
+
+def test_trainer_has_one_local_main_process_and_shuts_its_group_down(run):
+    outcome = run(TRAINER, strategy="AllReduce")
+    assert found(outcome) == [["sim:0", -7.5, 0, [True] * 4], ["sim:0", -7.5, 0, [False] * 4]]
+    assert "not shut down" not in outcome.output

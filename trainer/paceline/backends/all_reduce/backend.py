@@ -193,8 +193,7 @@ class AllReduceBackend(TrainingBackend):
             self._member.save(self._models)
         if self._member.ends_uncompared() and not any(group.since_step.has_changed() for group in self._groups):
             self._report_checksums()
-        self._member.leave()
-        self._recovery.close()
+        self._member.leave(self._recovery.close)
 
     # The events of a step, from RingOptimizer.
 

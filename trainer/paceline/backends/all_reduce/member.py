@@ -154,10 +154,14 @@ class RingMember:
             if name is not None:
                 self.control.weights_not_finite(name if index == 0 else f"{name} (model {index + 1})")
 
-    def leave(self) -> None:
-        """Report that this worker is done, and close its connections."""
+    def leave(self, close_groups: Callable[[], None] = lambda: None) -> None:
+        """Report that this worker is done, and close its connections.
+
+        Closing a process group may wait for the other workers, and use the store.
+        """
         self.socket_queues.close()
         self.control.leave()
+        close_groups()
         if dist.is_initialized():
             dist.destroy_process_group()
         self.store.close()

@@ -191,6 +191,7 @@ class GroupMaker:
         self._host: str | None = None  # gloo's local address, once it is known.
         self._default = DefaultGroup()
         self.owns_default = not dist.is_initialized()
+        self._accelerator_groups: list[Any] = []  # Those that are not registered, which torch does not shut down.
 
     def start_generation(self, generation: int, members: Sequence[int]) -> None:
         """Make the next groups for this generation of the ring."""
@@ -232,6 +233,7 @@ class GroupMaker:
                 group = unregistered_group(store, rank, len(self.members), timeout, self._limit)
             else:
                 group = accelerator_group(self._backend, store, rank, len(self.members), self._limit, self._device)
+                self._accelerator_groups.append(group)
         connections = self._connections(str(number), before)
         star = None
         if self._backend == GLOO and len(self.members) > 1:
@@ -248,6 +250,11 @@ class GroupMaker:
         key = f"generation-{self.generation}/stream/{number}"
         links = connect_links(rank, workers, self._host, self._store, key, self._direct_connects(), self._limit)
         return None if links is None else StreamRing(links, rank, workers)
+
+    def close(self) -> None:
+        """Shut down the accelerator's unregistered groups, whose threads would use the store while Python exits."""
+        while self._accelerator_groups:
+            self._accelerator_groups.pop().shutdown()
 
     def _direct_connects(self) -> timedelta:
         return min(self._limit, self._connects() * GLOO_CONNECTS if self.generation else FIRST_CONNECT)

@@ -1,5 +1,7 @@
 """Collectives on the device: `simccl`, which behaves like NCCL, and gloo's support for device tensors."""
 
+import atexit
+import sys
 import threading
 from functools import wraps
 
@@ -11,13 +13,20 @@ from torch_sim.memory import CPU, DEVICE_TYPE, alias, is_on_device
 from torch_sim.timeline import clock, current_stream
 
 BACKEND = "simccl"
+_open_groups = set()
 
 
 def register():
+    atexit.register(_warn_about_open_groups)
     dist.Backend.register_backend(BACKEND, Group, devices=[DEVICE_TYPE])
     for owner in (dist.ProcessGroup, torch._C._distributed_c10d.Backend):
         for name in ("allreduce", "broadcast"):
             setattr(owner, name, _through_host(getattr(owner, name)))
+
+
+def _warn_about_open_groups():
+    if _open_groups:
+        print("WARNING: a simccl group was not shut down before program exit", file=sys.stderr)
 
 
 def _through_host(method):
@@ -96,6 +105,10 @@ class Group(dist.ProcessGroup):
         self.lock = threading.Lock()
         self.last = None
         self._name = ""
+        _open_groups.add(id(self))
+
+    def shutdown(self):
+        _open_groups.discard(id(self))
 
     def getBackendName(self):
         return BACKEND

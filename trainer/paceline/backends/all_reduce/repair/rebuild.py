@@ -157,6 +157,7 @@ class RingRecovery:
         """End the ring's threads, when the training is over."""
         for process_group in self._process_groups:
             process_group.end_stream()
+        self._maker.close()
 
     @property
     def is_first(self) -> bool:
