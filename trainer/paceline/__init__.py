@@ -84,6 +84,9 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     steps apply to all workers, and are taken from the lowest active rank. `optimizer.state_dict()` and
     `load_state_dict()` read and set the state of the whole training.
 
+    With topology AllReduce, the model may be sharded with FSDP2 or tensor parallelism. torch then reduces the
+    gradients, and each worker holds and saves only its own shards.
+
     Args:
         model: The model to train.
         optimizer: An optimizer of the model's parameters.
@@ -122,7 +125,8 @@ def shard(
     """Return this worker's share of a loader's batches, to iterate once per epoch.
 
     Call this on every worker with the same unsharded loaders in the same order, either once or in each epoch. Iterate
-    the result in the training thread. The loader's batch size is the batch size of one worker.
+    the result in the training thread. The loader's batch size is the batch size of one worker. With tensor parallelism,
+    call this after `distribute`: the data is then split by data-parallel rank, which takes the place of the worker's.
 
     For a map-style dataset, every worker runs the loader's sampler with the same random state and takes every
     `world_size`-th index, or batch of a custom batch sampler. A remainder is padded with the epoch's first samples, or

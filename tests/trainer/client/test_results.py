@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file, save_file
 
 from paceline.client.download import STAGING, Download
 from paceline.client.held_results import HeldResults
@@ -16,6 +18,7 @@ from paceline.client.training_info import TrainingInfo
 from paceline.launcher.pod_results import WAITING, PodResults
 from paceline.launcher.result_files import Index
 from paceline.manifest.scripts import Script
+from paceline.model import sharded_weights, weight_files
 from paceline_core import results_policy, validation
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role
@@ -66,6 +69,21 @@ def test_download_merges_what_the_workers_wrote(run_pod, tmp_path):
     others = {"out/1": "shard", "worker-1/log": "one", "empty": "", "paceline/weights.safetensors": "final"}
     assert len(download(tmp_path).files) == len(first | others)
     assert contents(tmp_path / "target") == first | others
+
+
+def test_download_joins_a_sharded_model_once_all_workers_have_saved(run_pod, tmp_path):
+    whole = torch.arange(15.0).view(3, 5)
+    pods = [run_pod(rank, {}) for rank in range(2)]
+    for rank, chunk in enumerate(whole.chunk(2, dim=1)):
+        placement = sharded_weights.Placement((0, 3 * rank), (3, 5), ("embedding", "head"))
+        path = tmp_path / f"pod-{rank}/weights" / weight_files.worker_file(rank)
+        save_file({"embedding": chunk.contiguous()}, path, sharded_weights.metadata({"embedding": placement}))
+    assert pods[0].save() == 0
+    with pytest.raises(SpecError, match="worker-1 has saved no results"):
+        download(tmp_path)
+    assert pods[1].save() == 0
+    (file,) = download(tmp_path).files
+    torch.testing.assert_close(load_file(file), {"embedding": whole, "head": whole})
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import torch
 
 from paceline.checkpoint import weights
 from paceline.model import merged_weights, weight_files
-from paceline.model.merged_weights import Stored
 from paceline.model.signature import ITEM_BYTES
 from tests.support.trainer.merged_weights import written
 
@@ -48,18 +47,23 @@ def test_merged_file_equals_the_one_torch_writes(tmp_path: Path, shards: int) ->
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64", "bfloat16", "complex64"])
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_non_finite_tensor_is_named(dtype: str, value: float) -> None:
-    def stored(*values: float) -> Stored:
-        tensor = torch.tensor(values).to(getattr(torch, dtype))
-        return Stored(dtype, (len(values),), bytes(tensor.view(torch.uint8).numpy()))
+def test_non_finite_tensor_is_named(tmp_path: Path, dtype: str, value: float) -> None:
+    def first_not_finite(trained: float, buffer: float) -> str | None:
+        model = torch.nn.Module()
+        model.register_buffer("mask", torch.tensor([1.0, buffer]).to(getattr(torch, dtype)))
+        model.register_buffer("count", torch.tensor([-1]))
+        model.weight = torch.nn.Parameter(torch.tensor([-3e4, 0.0, trained]).to(getattr(torch, dtype)).real)
+        folder = tmp_path / f"{trained}-{buffer}"
+        folder.mkdir()
+        written(folder, model, shards=2)
+        return merged_weights.merge(folder)[1]
 
-    good, odd = stored(1.0, -3e4, 0.0), stored(1.0, value)
-    assert merged_weights.first_not_finite({"a": good}, {"b": good, "c": Stored("int64", (1,), b"\xff" * 8)}) is None
-    assert merged_weights.first_not_finite({"a": good, "b": odd}, {}) == "b"
-    assert merged_weights.first_not_finite({"a": good}, {"b": odd}) == ("b" if math.isnan(value) else None)
+    assert first_not_finite(1.0, 1.0) is None
+    assert first_not_finite(value, value) == "weight"
+    assert first_not_finite(1.0, value) == ("mask" if math.isnan(value) else None)
 
 
-def test_merge_needs_little_more_memory_than_the_weights(tmp_path: Path) -> None:
+def test_merge_needs_memory_for_only_a_few_tensors(tmp_path: Path) -> None:
     """A run of a pretrained model may leave many gigabytes on a laptop."""
     model = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(16)))
     written(tmp_path, model, shards=3)
@@ -69,11 +73,11 @@ def test_merge_needs_little_more_memory_than_the_weights(tmp_path: Path) -> None
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 1.2 * sum(parameter.nbytes for parameter in model.parameters())
+    assert peak < 0.25 * sum(parameter.nbytes for parameter in model.parameters())
 
 
 def test_missing_shard_is_reported(tmp_path: Path) -> None:
     written(tmp_path, torch.nn.Linear(4, 2), 2)
     (tmp_path / weight_files.shard_file(1)).unlink()
-    with pytest.raises(ValueError, match="weight has 16 bytes, expected 32"):
+    with pytest.raises(ValueError, match="bias has 4 bytes, expected 8"):
         merged_weights.merge(tmp_path)

@@ -24,11 +24,12 @@ BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN
     "transport/frames.py",
     "model/optimizer_state.py",
     "control/collectives/json_values.py",
-    "backends/all_reduce/backend.py",
+    "backends/all_reduce/member.py",
     "backends/local_steps/learner.py",
 }
 REFUSES_NAN = {
     "checkpoint/manifest.py",
+    "model/safetensors_files.py",
     "model/state_values.py",
 }  # which has a spelling of its own for it
 HASHED = {"checkpoint/commit.py"}  # a specification, which is finite

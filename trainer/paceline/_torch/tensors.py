@@ -29,7 +29,7 @@ def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) 
         target.copy_(source)
 
 
-def multiply_each(tensors: Sequence[torch.Tensor], factor: float) -> None:
+def multiply_each(tensors: Sequence[torch.Tensor], factor: float | torch.Tensor) -> None:
     """Multiply each tensor in place."""
     if fused := compat.find("torch:_foreach_mul_"):
         fused(tensors, factor)

@@ -61,6 +61,8 @@ class Backend(ABC):
 class TrainingBackend(Backend, ResumeHost):
     """A backend of paceline.distribute(), which exchanges the gradients or weights itself and takes snapshots."""
 
+    is_sharded = False  # torch exchanges the weights and gradients instead.
+
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
         self.script = context.script

@@ -1,12 +1,16 @@
-"""Choose the backend for a training's topology and strategy."""
+"""Choose the backend for a training's topology, strategy and model."""
 
 import torch
 
 from paceline.backends.all_reduce.backend import AllReduceBackend
 from paceline.backends.base import TrainingBackend, WorkerContext
 from paceline.backends.local_steps.backend import LocalStepsBackend
+from paceline.backends.native.backend import NativeBackend
 from paceline.backends.parameter_server.client.backend import ParameterServerBackend
-from paceline.control.collectives.rendezvous_store import RendezvousStore
+from paceline.backends.sharded import setup
+from paceline.backends.sharded.backend import ShardedBackend
+from paceline.model.description import is_sharded, trained_parameters
+from paceline_core.errors import UsageError
 
 
 def connect(
@@ -14,12 +18,17 @@ def connect(
     model: torch.nn.Module,
     optimizer: torch.optim.Optimizer,
     total_steps: int | None,
-    store: RendezvousStore | None = None,
+    native: NativeBackend | None = None,
 ) -> TrainingBackend:
-    """Create the backend, and join the training with the first model. `store` is one that is already open."""
+    """Create the backend, and join the training with the first model. It takes over from `native`."""
     spec = context.launch.spec
+    store = native.hand_over() if native else None
     backend: TrainingBackend
-    if spec.ring:
+    if is_sharded(model, trained_parameters(optimizer)):
+        if not spec.ring:
+            raise UsageError(setup.NEEDS_RING)
+        backend = ShardedBackend(context, model, optimizer, total_steps, store, native.connections() if native else ())
+    elif spec.ring:
         backend = AllReduceBackend(context, model, optimizer, total_steps, store)
     elif spec.knobs.local is not None:
         backend = LocalStepsBackend(context)

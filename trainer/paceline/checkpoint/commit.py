@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from paceline.checkpoint.manifest import Manifest, StoredFile
-from paceline.checkpoint.part_report import PartReport, check_file
+from paceline.checkpoint.manifest import SHARDED, WHOLE, Manifest, StoredFile
+from paceline.checkpoint.part_report import SHARD, PartReport, check_file
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
@@ -314,8 +314,18 @@ def new_manifest(
     files: Sequence[StoredFile],
 ) -> Manifest:
     """Return the manifest of a checkpoint that is complete now."""
-    spec = specification(launch)
-    return Manifest(step, (*versions,), launch.training, spec, time.time(), parts, launch.world_size, store, (*files,))
+    return Manifest(
+        step=step,
+        versions=tuple(versions),
+        training=launch.training,
+        specification=specification(launch),
+        saved=time.time(),
+        shards=parts,
+        workers=launch.world_size,
+        store=store,
+        files=tuple(files),
+        format=SHARDED if any(file.name.startswith(SHARD) for file in files) else WHOLE,
+    )
 
 
 def specification(launch: Launch) -> str:

@@ -6,6 +6,8 @@
         ps-0.0.optimizer.safetensors    the optimizer state of those slices (see optimizer_state.py)
         worker-0.state                  a worker's RNG state, data position and registered objects
 
+That is format 1. A sharded model has format 2, with the files of shards.py instead of those that start with `ps-`.
+
 The manifest's first member is the SHA-256 of its stored bytes without that line, so a change to any byte is detected.
 
 To change what is stored, increase FORMAT and add a reader to READERS. Keep the earlier readers, and give a new field of
@@ -25,7 +27,9 @@ from paceline.files import bounded_reading
 from paceline_core.errors import CheckpointDamaged, SpecError, UsageError
 
 FILE = "checkpoint.json"
-FORMAT = 1  # The format that this release writes, and the newest that it reads.
+WHOLE = 1
+SHARDED = 2
+FORMAT = SHARDED  # The newest format that this release reads.
 CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
@@ -61,6 +65,7 @@ class Manifest:
     workers: int
     store: Mapping[str, str] = field(default_factory=dict)  # The first value that worker 0 stored under each key.
     files: tuple[StoredFile, ...] = ()
+    format: int = WHOLE
 
     @property
     def nbytes(self) -> int:
@@ -69,7 +74,7 @@ class Manifest:
 
     def to_text(self) -> str:
         """Return the text to store, including its checksum."""
-        body = json.dumps({"format": FORMAT, **asdict(self)}, indent=1, sort_keys=True, allow_nan=False) + "\n"
+        body = json.dumps(asdict(self), indent=1, sort_keys=True, allow_nan=False) + "\n"
         checksum = hashlib.sha256(body.encode()).hexdigest()
         return f'{{\n "checksum": "{checksum}",\n' + body.removeprefix("{\n")
 
@@ -154,7 +159,7 @@ def _checked(value: object, kind: type[T]) -> T:
     return value
 
 
-def _read_format_1(value: Mapping[str, Any]) -> Manifest:
+def _read_fields(value: Mapping[str, Any]) -> Manifest:
     files = tuple(
         StoredFile(_checked(file["name"], str), _checked(file["nbytes"], int), _checked(file["sha256"], str))
         for file in _checked(value["files"], list)
@@ -169,7 +174,8 @@ def _read_format_1(value: Mapping[str, Any]) -> Manifest:
         workers=_checked(value["workers"], int),
         store={key: _checked(text, str) for key, text in _checked(value["store"], dict).items()},
         files=files,
+        format=value["format"],
     )
 
 
-READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = {1: _read_format_1}
+READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = {WHOLE: _read_fields, SHARDED: _read_fields}

@@ -6,6 +6,7 @@ from paceline.checkpoint.manifest import StoredFile
 from paceline.transport.messages import Message
 
 SHA256 = re.compile(r"[0-9a-f]{64}")
+SHARD = "shard-"  # The start of the names of a sharded model's files.
 
 
 class PartReport(Message, frozen=True):
@@ -21,8 +22,14 @@ class PartReport(Message, frozen=True):
             raise ValueError("a part needs its versions and files, or an error")
 
 
+def shard_name(ordinal: int, pair: int) -> str:
+    """Return the start of the names of one worker's files for an optimizer group of a sharded model."""
+    return f"{SHARD}{ordinal}.{pair}"
+
+
 def check_file(file: StoredFile, ordinal: int) -> None:
     """Raise ValueError if a reported file is malformed or belongs to another process's part."""
-    known = rf"ps-{ordinal}\.\d+\.(parameters|optimizer)\.safetensors" + (r"|pair-\d+\.json" if ordinal == 0 else "")
+    known = rf"(ps-|{SHARD}){ordinal}\.\d+\.(parameters|optimizer)\.safetensors|{SHARD}{ordinal}\.\d+\.json"
+    known += r"|pair-\d+\.json" if ordinal == 0 else ""
     if not re.fullmatch(known, file.name) or file.nbytes < 0 or not SHA256.fullmatch(file.sha256):
         raise ValueError(f"{file.name[:100]!r} is not a file of part {ordinal}")

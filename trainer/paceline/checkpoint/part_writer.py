@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 import torch
 from safetensors.torch import save_file
@@ -29,6 +29,19 @@ from paceline_core.buckets import Slice
 LARGE_BYTES = 64 << 20  # Tensors of at least this size are copied in parallel.
 COPYING = 4  # Threads per parallel copy.
 log = logging.getLogger("paceline")
+T = TypeVar("T")
+
+
+class Writable(Protocol):
+    """A copy of one process's share of one optimizer group, with the first four fields of `Part`."""
+
+    step: int
+    pair: int
+    pairs: int
+    version: int
+
+    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
+        """Write the files. Raises ValueError for non-finite weights, or a storage error."""
 
 
 @dataclass
@@ -44,6 +57,10 @@ class Part:
     optimizer: Sequence[tuple[Slice, optimizer_state.State]]
     signature: Mapping[str, Any] | None  # Only the first process has it.
 
+    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
+        """Write the files."""
+        return write_part(self, where, ordinal)
+
 
 class PartWriter:
     """The background checkpoint writer of one process.
@@ -58,11 +75,11 @@ class PartWriter:
         self._report = report
         self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
-        self._jobs: queue.SimpleQueue[tuple[int, Part | str] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[int, Writable | str] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="checkpoint-part", daemon=True)
         self._thread.start()
 
-    def write(self, step: int, part: Part | str) -> None:
+    def write(self, step: int, part: Writable | str) -> None:
         """Queue a part for writing. A string is the reason why the copy failed, and is reported as an error."""
         self._jobs.put((step, part))
 
@@ -88,8 +105,8 @@ class PartWriter:
         except Exception as error:  # A failed save must not stop the training.
             log.warning("could not report a checkpoint part; training continues: %s", error)
 
-    def _written(self, part: Part) -> PartReport | None:
-        files = write_part(part, lookup.of_step(self._root, part.step), self._ordinal)
+    def _written(self, part: Writable) -> PartReport | None:
+        files = part.write(lookup.of_step(self._root, part.step), self._ordinal)
         self._files.setdefault(part.step, []).extend(files)
         versions = self._versions.setdefault(part.step, {})
         versions[part.pair] = part.version
@@ -106,7 +123,7 @@ class PartWriter:
         return PartReport(step, error=message)
 
 
-def attempt(copied: Callable[[], Part]) -> Part | str:
+def attempt(copied: Callable[[], T]) -> T | str:
     """Copy a part now, or return why that failed. The training then continues without this checkpoint."""
     try:
         return copied()

@@ -12,13 +12,18 @@ from functools import partial
 from pathlib import Path
 
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.manifest import SHARDED, Manifest
+from paceline.checkpoint.part_report import shard_name
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.model.signature import Signature
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import NEWEST, Launch
 
+OTHER_KIND = (
+    "the checkpoint {place} is of a {saved} model, but this one is {current}; resume with the script that saved it, or "
+    "load its weights from `paceline checkpoint export` into a new run"
+)
 log = logging.getLogger("paceline")
 
 
@@ -104,12 +109,22 @@ class Restored:
             except OSError as error:
                 raise CheckpointDamaged(f"{self.inside(name)}: cannot be read: {error.strerror}") from error
 
-    def check_model(self, pair: int, signature: Signature) -> None:
+    @property
+    def is_sharded(self) -> bool:
+        """Return True for the checkpoint of a sharded model."""
+        return self.manifest.format == SHARDED
+
+    def check_model(self, pair: int, signature: Signature, is_sharded: bool = False) -> None:
         """Raise ModelMismatch if the model or optimizer differs from the saved one. Can raise CheckpointDamaged.
 
         The optimizer's settings may have different values, such as a learning rate that scales with the number of
         workers. The checkpoint's values take precedence, as with torch's `load_state_dict`.
         """
+        if is_sharded != self.is_sharded:
+            kinds = ("whole", "sharded")
+            raise ModelMismatch(
+                OTHER_KIND.format(place=self.place, saved=kinds[self.is_sharded], current=kinds[is_sharded])
+            )
         saved = self.signature(pair)
         if difference := saved.difference(signature, ignore_values=True):
             raise ModelMismatch(f"the checkpoint {self.place} is for a different model: {difference}")
@@ -130,7 +145,9 @@ class Restored:
 
     def files(self, pair: int, kind: str) -> list[str]:
         """Return an optimizer group's file names, one per writing process. `kind` is `parameters` or `optimizer`."""
-        return [f"ps-{ordinal}.{pair}.{kind}.safetensors" for ordinal in range(self.manifest.shards)]
+        ordinals = range(self.manifest.shards)
+        names = (shard_name(ordinal, pair) if self.is_sharded else f"ps-{ordinal}.{pair}" for ordinal in ordinals)
+        return [f"{name}.{kind}.safetensors" for name in names]
 
     @contextmanager
     def local(self, name: str, partly: bool = False) -> Iterator[Path]:

@@ -35,7 +35,7 @@ def parameters(
 def untrained(restored: Restored, pair: int, signature: Signature) -> dict[int, bytes]:
     """Load the bytes of frozen parameters and buffers, keyed by their indices in `signature.untrained`."""
     name = restored.files(pair, "parameters")[0]
-    with restored.local(name) as path, _opened(restored, name, path) as file:
+    with restored.local(name) as path, opened(restored, name, path) as file:
         names = set(file.keys())
         return {
             number: bytes(memory(file.get_tensor(info.name).contiguous()))
@@ -83,7 +83,7 @@ def _taken(restored: Restored, name: str, wanted: Container[int], extra: str = "
 
     The whole file is read for verification only if it has a wanted tensor: with many servers, each needs few files.
     """
-    with restored.local(name, partly=True) as path, _opened(restored, name, path) as file:
+    with restored.local(name, partly=True) as path, opened(restored, name, path) as file:
         names = set(file.keys())
         keys = [key for key in names if _parameter(key) in wanted]
         if keys:
@@ -98,7 +98,8 @@ def _parameter(key: str) -> int:
 
 
 @contextmanager
-def _opened(restored: Restored, name: str, path: Path) -> Iterator[Any]:
+def opened(restored: Restored, name: str, path: Path) -> Iterator[Any]:
+    """Map the local copy of one of a checkpoint's safetensors files."""
     try:
         file = safe_open(path, framework="pt")
     except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 
 import torch
@@ -11,15 +12,17 @@ from safetensors.torch import load_file
 from paceline.checkpoint.restore import Restored
 from paceline.files import private_writing
 from paceline.files.safetensors_errors import as_os_errors
+from paceline.model import sharded_weights
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Data, storable
 from paceline.terminal import script_warnings
 from paceline.terminal.text import size_text
+from paceline_core.errors import CheckpointDamaged
 from paceline_core.launch import Launch
 from paceline_core.results_policy import HELD_BYTES, is_stored
 
 
-def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
+def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None) -> None:
     """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
 
     Tensors that share memory are each stored in full.
@@ -36,7 +39,7 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
         for name, tensor in cpu_tensors.items()
     }
     with as_os_errors(path):
-        serialize_file(specs, temporary)
+        serialize_file(specs, temporary, metadata)
     private_writing.set_mode(temporary)
     os.replace(temporary, path)
 
@@ -80,8 +83,23 @@ def untrained_tensors(signature: Signature, bytes_by_name: Mapping[str, Data]) -
     return tensors
 
 
+def export(restored: Restored, path: Path) -> int:
+    """Write the weights of a checkpoint's first model, and return their number. Raises CheckpointDamaged, OSError."""
+    if not restored.is_sharded:
+        tensors = of_checkpoint(restored)
+        save(tensors, path)
+        return len(tensors)
+    pairs = [pair for pair in range(len(restored.manifest.versions)) if restored.signature(pair).model == 0]
+    with ExitStack() as files:
+        names = [name for pair in pairs for name in restored.files(pair, "parameters")]
+        try:
+            return sharded_weights.join([files.enter_context(restored.local(name)) for name in names], path)
+        except ValueError as error:
+            raise CheckpointDamaged(f"{restored.place}: {error}") from error
+
+
 def of_checkpoint(restored: Restored) -> dict[str, torch.Tensor]:
-    """Return the state dict of the first model in a checkpoint. Raises CheckpointDamaged."""
+    """Return the state dict of the first model in a whole model's checkpoint. Raises CheckpointDamaged."""
     state_dict: dict[str, torch.Tensor] = {}
     for pair in range(len(restored.manifest.versions)):
         signature = restored.signature(pair)

@@ -109,15 +109,13 @@ def export(location: CheckpointLocation, to: Path) -> int:
     path = checkpoint_of(location)
     manifest = _read(path)
     try:
-        tensors = weights.of_checkpoint(Restored(path, manifest))
+        count = weights.export(Restored(path, manifest), to)
+        private_writing.set_mode(to, private_writing.USUAL & ~_umask())
     except CheckpointDamaged as error:  # The checkpoint changed after it was verified.
         raise SpecError([str(error)]) from None
-    try:
-        weights.save(tensors, to)
-        private_writing.set_mode(to, private_writing.USUAL & ~_umask())
     except OSError as error:
         raise SpecError([f"{to}: cannot be written: {error.strerror}"]) from None
-    print(f"{to}: {len(tensors)} tensors of step {manifest.step}")
+    print(f"{to}: {count} tensors of step {manifest.step}")
     return 0
 
 

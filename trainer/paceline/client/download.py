@@ -14,7 +14,6 @@ from paceline.launcher.result_files import Index, ResultFile
 from paceline.model import weight_files
 from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role
 
 STAGING = ".paceline-download"  # In the target. It holds finished files by their hash, so a download can be resumed.
 MERGE = "merge"  # In that folder.
@@ -77,9 +76,7 @@ class Download:
                 (self.target / name).parent.mkdir(parents=True, exist_ok=True)
                 placed[file.sha256] = staged.replace(self.target / name)
             if merged is None:
-                raise SpecError(
-                    [f"the servers' weights do not fit together; their parts are in {self._staging / MERGE}"]
-                )
+                raise SpecError([f"the parts of the weights do not fit together; they are in {self._staging / MERGE}"])
             shutil.rmtree(self._staging)
         except OSError as error:
             raise self._unwritable(error) from None
@@ -89,9 +86,14 @@ class Download:
         """Return the pods whose results have not been fetched."""
         return [pod for pod in next(iter(self.indexes.values())).pods if pod not in self.indexes]
 
-    def missing_servers(self) -> list[str]:
-        """Return the servers whose parts of the weights have not been fetched."""
-        return [pod for pod in self.missing_pods() if pod.startswith(Role.SERVER)]
+    def has_part(self, pod: str) -> bool:
+        """Return True if a part of the weights has been fetched from this pod."""
+        return any(map(_is_part, self.indexes[pod].files))
+
+    def missing_parts(self) -> list[str]:
+        """Return the pods whose parts of the weights are missing: other servers, or a sharded model's workers."""
+        roles = tuple({pod.rpartition("-")[0] for pod in self.indexes if self.has_part(pod)})
+        return [pod for pod in self.missing_pods() if pod.startswith(roles)] if roles else []
 
     def _check(self, plan: Mapping[str, ResultFile]) -> None:
         """Raise SpecError if a file would leave the target, or replace one with other contents."""
@@ -135,9 +137,9 @@ class Download:
             pieces.end()
 
     def _merged_weights(self) -> list[ResultFile] | None:
-        """Join the servers' parts of the weights, if all have arrived. Return None if they do not fit together."""
+        """Join the parts of the weights, if all have arrived. Return None if they do not fit together."""
         parts = [file for index in self.indexes.values() for file in index.files if _is_part(file)]
-        if not parts or self.missing_servers():
+        if not parts or self.missing_parts():
             return []
         from paceline.model import merged_weights
 
@@ -183,7 +185,7 @@ class _Pieces:
 
 
 def _is_part(file: ResultFile) -> bool:
-    """Return True for a file that holds or describes one server's part of the weights."""
+    """Return True for a file that holds or describes one process's part of the weights."""
     return file.kind == "weights" and not any(fnmatch(file.name, pattern) for pattern in weight_files.WHOLE)
 
 

@@ -16,7 +16,6 @@ from paceline.launcher.pod_results import WAITING
 from paceline.launcher.result_files import Index
 from paceline_core import results_policy
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role
 
 ATTEMPTS = 3  # To fetch one pod's results.
 EXTEND_SECONDS = results_policy.HOLD_SECONDS / 5
@@ -59,8 +58,7 @@ class HeldResults:
     def check_complete(self) -> None:
         """Raise SpecError if a pod of a training that has succeeded had results that were not fetched."""
         fetched = self._download.indexes
-        has_parts = any(replica.startswith(Role.SERVER) for replica in fetched)
-        missing = sorted({*self._seen_waiting, *(self._download.missing_servers() if has_parts else ())} - set(fetched))
+        missing = sorted({*self._seen_waiting, *self._download.missing_parts()} - set(fetched))
         if missing:
             lost = f"the results of {', '.join(missing)} are lost, because the pod ended before they were fetched"
             raise SpecError([f"{lost}; submit with --storage to keep them"])
@@ -89,9 +87,9 @@ class HeldResults:
                 raise SpecError([f"the results of {replica} were not fetched: {error}; {retry}"]) from None
 
     def _release(self) -> None:
-        """Let the fetched pods exit. A server's part is useless alone, so it stays until all have arrived."""
+        """Let the fetched pods exit. A part of the weights is useless alone, so its pod stays for the others."""
         for replica in self._waiting.keys() & self._download.indexes.keys():
-            if not (replica.startswith(Role.SERVER) and self._download.missing_servers()):
+            if not (self._download.has_part(replica) and self._download.missing_parts()):
                 with suppress(SpecError):  # The pod's exit may end this command too.
                     self._waiting.pop(replica).run("release", "", replica)
 

@@ -41,13 +41,19 @@ class ChecksumComparison:
 
 
 def _compare(step: int, by_worker: Mapping[int, Sums]) -> None:
-    """Raise WeightsDiffer for the workers that differ from the majority, or from worker 0 if there is none."""
-    kinds = Counter(tuple(sorted(by_worker[worker].items())) for worker in sorted(by_worker))
-    if len(kinds) == 1:
+    """Raise WeightsDiffer for the workers that differ from the majority, or from the lowest rank if there is none.
+
+    Each name is compared among the workers that report it, because those of a sharded model hold different chunks.
+    """
+    votes: dict[str, Counter[int]] = {}
+    for worker in sorted(by_worker):
+        for name, checksum in by_worker[worker].items():
+            votes.setdefault(name, Counter())[checksum] += 1
+    majority = {name: counts.most_common(1)[0][0] for name, counts in votes.items() if len(counts) > 1}
+    if not majority:
         return
-    majority = dict(kinds.most_common(1)[0][0])  # Ties go to the first, which is worker 0's.
-    others = [worker for worker in sorted(by_worker) if by_worker[worker] != majority]
-    names = [n for n in majority if any(by_worker[worker].get(n) != majority[n] for worker in others)]
+    others = [w for w in sorted(by_worker) if any(by_worker[w].get(n, each) != each for n, each in majority.items())]
+    names = sorted(majority)
     more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
     raise WeightsDiffer(
         f"the weights of {', '.join(f'worker-{worker}' for worker in others)} differ from the others' after step "

@@ -38,6 +38,10 @@ SAMPLES_DIFFER = (
     "one worker may train on another's validation data. Create, shuffle and split the data with a fixed seed, and "
     "sort file lists. If each worker holds only its own share, call paceline.shard(loader, presharded=True)"
 )
+SHARDED_EARLY = (
+    "with tensor parallelism, several workers read the same batches, and the model's mesh says which; call "
+    "paceline.distribute() before paceline.shard()"
+)
 log = logging.getLogger("paceline")
 
 
@@ -74,12 +78,15 @@ class DataSet:
         store: CommonStore,
         division: Callable[[], Division],
         loader_states: LoaderStates,
+        replicas: Division | None = None,
     ) -> None:
         self.epochs = epochs
         self.loader_states = loader_states
         self._division = division
         self.rank = store.rank
-        self.world_size = store.world_size
+        # The data-parallel rank and their number. They are the worker's own, except with tensor parallelism.
+        self.index = store.rank if replicas is None else replicas.index
+        self.world_size = store.world_size if replicas is None else replicas.workers
         self.number = number
         self._about = about
         self._store = store
@@ -213,7 +220,8 @@ class DataSets:
         self._steps = 0
         self._count = 0
         self.rank = store.rank
-        self.division = Division(store.rank, store.world_size)
+        self.replicas = Division(store.rank, store.world_size)  # Of the data-parallel ranks.
+        self.division = self.replicas  # Among those that are not lost.
         self._epochs: dict[int, Epochs] = {}
         self._gone: list[int] = []  # Those that were garbage-collected since the last one was created.
         self.ended: list[Run] = []  # The final positions of discarded datasets.
@@ -240,7 +248,9 @@ class DataSets:
                 lambda: self._steps, self._epochs.values, partial(self._has_reached, self._count), self._abandon_others
             )
             states = self._loader_states[self._count] = LoaderStates(self.policy.saves_checkpoints)
-            found = DataSet(self._count, about, generator, epochs, self._store, lambda: self.division, states)
+            found = DataSet(
+                self._count, about, generator, epochs, self._store, lambda: self.division, states, self.replicas
+            )
             known.append(found)
             self._epochs[self._count] = found.epochs
             self._send(self._count)
@@ -410,6 +420,13 @@ class DataSets:
     def declare_epoch_loop(self) -> None:
         """Record that the script loops with paceline.steps(), which skips completed epochs."""
         self.has_epoch_loop = True
+
+    def share_batches(self, replicas: Division) -> None:
+        """Shard by this data-parallel rank instead of the worker's. Raises UsageError if it comes too late."""
+        if replicas != self.replicas and not self.is_empty:
+            raise UsageError(SHARDED_EARLY)
+        self.replicas = replicas
+        self.division = replicas
 
     def set_division(self, division: Division) -> None:
         """Set the workers that share the data, without resharding an open iteration."""

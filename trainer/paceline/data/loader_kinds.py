@@ -317,7 +317,7 @@ class SplitByShards:
         if not self._has_compared:
             self._has_compared = True
             self.data_set.check_stream(epoch, self._first_digest(epoch))
-        own = hugging_face.split(self._loader, self.data_set.rank, self.data_set.world_size)
+        own = hugging_face.split(self._loader, self.data_set.index, self.data_set.world_size)
         return Divided(own, self.data_set, self._pads).batches(epoch, before, on_start)
 
     def _first_digest(self, epoch: int) -> str:

@@ -9,10 +9,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.integrations import environment
-from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
+from paceline.integrations.accelerate_base import AcceleratorWithoutDDP, connect_for_mesh
 from paceline.integrations.other_models import OtherModels
 from paceline.integrations.prepared_loader import PreparedBatches, PreparedLoader
-from paceline.model.description import trained_parameters
+from paceline.model.description import is_sharded, trained_parameters
 from paceline.worker.framework_loop import StepLoss, adapt_to_framework
 from paceline_core.errors import UsageError
 
@@ -32,7 +32,8 @@ class Accelerator(AcceleratorWithoutDDP):
     `paceline.completed_steps` as in any other loop.
 
     Raises:
-        UsageError: It is configured for FSDP or DeepSpeed, or an optimizer is prepared before its model or not at all.
+        UsageError: It is configured for FSDP1, DeepSpeed or tensor parallelism, or an optimizer is prepared before
+            its model or not at all.
 
     Example:
         from paceline.integrations.accelerate import Accelerator
@@ -42,6 +43,7 @@ class Accelerator(AcceleratorWithoutDDP):
     """
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        connect_for_mesh(keywords.get("parallelism_config"))
         super().__init__(*arguments, **keywords)
         self.check_setup()
         self._loss: StepLoss | None = None
@@ -57,6 +59,9 @@ class Accelerator(AcceleratorWithoutDDP):
         order = sorted(range(len(objects)), key=lambda index: not isinstance(objects[index], torch.nn.Module))
         placements = device_placement and [device_placement[index] for index in order]
         prepared = super().prepare(*(objects[index] for index in order), device_placement=placements)
+        if self.is_fsdp2:  # Accelerate shards the model, and replaces the optimizer's parameters, last.
+            for optimizer in (each for each in objects if _is_new_optimizer(each)):
+                self._distribute(optimizer)
         self._include_other_models()
         return prepared if len(objects) == 1 else tuple(prepared[order.index(index)] for index in range(len(objects)))
 
@@ -68,15 +73,8 @@ class Accelerator(AcceleratorWithoutDDP):
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Join the training with this optimizer and the prepared models whose parameters it trains."""
-        if not isinstance(optimizer, accelerate.optimizer.AcceleratedOptimizer):
-            training = environment.training()
-            trained = set(trained_parameters(optimizer))
-            models = [model for model in self._models if not trained.isdisjoint(model.parameters())]
-            if not models:
-                raise UsageError("prepare an optimizer together with its model, or after it")
-            training.distribute(models[0] if len(models) == 1 else torch.nn.ModuleList(models), optimizer, None)
-            adapt_to_framework(training)
-            self._loss = self._loss or StepLoss(training, optimizer)
+        if not (self.is_fsdp2 or isinstance(optimizer, accelerate.optimizer.AcceleratedOptimizer)):
+            self._distribute(optimizer)
         return super().prepare_optimizer(optimizer, device_placement)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
@@ -119,6 +117,16 @@ class Accelerator(AcceleratorWithoutDDP):
         environment.training().loop_ended()
         super().end_training()
 
+    def _distribute(self, optimizer: torch.optim.Optimizer) -> None:
+        training = environment.training()
+        trained = set(trained_parameters(optimizer))
+        models = [model for model in self._models if not trained.isdisjoint(model.parameters())]
+        if not models:
+            raise UsageError("prepare an optimizer together with its model, or after it")
+        training.distribute(models[0] if len(models) == 1 else torch.nn.ModuleList(models), optimizer, None)
+        adapt_to_framework(training)
+        self._loss = self._loss or StepLoss(training, optimizer)
+
     def _include_in_checkpoints(self, value: Any) -> None:
         _register(f"accelerate_{self._saved_objects}", value)
         self._saved_objects += 1
@@ -128,10 +136,10 @@ class Accelerator(AcceleratorWithoutDDP):
             _register("accelerate_models", self._other_models)
 
     def _models_without_optimizer(self) -> dict[int, torch.nn.Module]:
-        """Return the prepared models that checkpoints do not hold otherwise."""
+        """Return the prepared models that checkpoints do not hold otherwise. A snapshot cannot hold a sharded one."""
         trained = {parameter for each in self._optimizers for parameter in trained_parameters(each)}
         registered = environment.training().script.modules().values()
-        models = enumerate(self._models)
+        models = ((number, model) for number, model in enumerate(self._models) if not is_sharded(model))
         return {n: model for n, model in models if trained.isdisjoint(model.parameters()) and model not in registered}
 
     def _refuse_unprepared(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
@@ -143,6 +151,10 @@ class Accelerator(AcceleratorWithoutDDP):
         own = set(trained_parameters(optimizer)) - averaged
         if any(not own.isdisjoint(model.parameters()) for model in self._models):
             raise UsageError(NOT_PREPARED)
+
+
+def _is_new_optimizer(value: object) -> bool:
+    return isinstance(value, torch.optim.Optimizer) and not isinstance(value, accelerate.optimizer.AcceleratedOptimizer)
 
 
 def _register(name: str, value: Any) -> None:

@@ -1,5 +1,6 @@
 """The changes to Accelerate that the Accelerate and Trainer integrations share."""
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,9 +12,14 @@ from accelerate.data_loader import DataLoaderDispatcher
 from paceline.data.loader_processes import survive_sigterm
 from paceline.data.sampling import mix
 from paceline.integrations import environment
-from paceline.model.description import NEEDS_WHOLE_MODEL
 from paceline.worker.framework_loop import clip_grad_norm
 from paceline_core.errors import UsageError
+from paceline_core.modes import WITHOUT_SERVERS
+
+UNSUPPORTED = (
+    "paceline.integrations supports whole models and FSDP2, but not {}; set FSDP's version to 2 and use only "
+    f"data parallelism, or run the unmodified script with topology {WITHOUT_SERVERS}"
+)
 
 environment.only_on_local_main(accelerate.PartialState, "is_local_main_process")
 
@@ -22,15 +28,21 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
     """An Accelerator that leaves gradient averaging to Paceline. It adds no state, and needs a Paceline worker."""
 
     def check_setup(self) -> None:
-        """Raise UsageError if Accelerate is configured in a way that Paceline cannot train with."""
+        """Connect the workers for FSDP2. Raises UsageError for a configuration that Paceline cannot train with."""
         workers = environment.training().launch.world_size
         if self.num_processes != workers:
             raise UsageError(
                 f"Accelerate was set up for {self.num_processes} of {workers} workers; import paceline.integrations "
                 "before creating TrainingArguments, an Accelerator or a PartialState"
             )
-        if not self.distributed_type.value.startswith(("MULTI_", "NO")) or self.parallelism_config is not None:
-            raise UsageError(NEEDS_WHOLE_MODEL.format("paceline.integrations"))
+        kind = self.distributed_type.value
+        if not (self.is_fsdp2 or kind.startswith(("MULTI_", "NO"))):
+            raise UsageError(UNSUPPORTED.format("FSDP1" if kind == "FSDP" else kind))
+        config = self.parallelism_config
+        if config is not None and not (self.is_fsdp2 and config.non_data_parallel_size == 1):
+            raise UsageError(UNSUPPORTED.format("this parallelism_config"))
+        if self.is_fsdp2:
+            environment.connect_workers()
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
         """Prepare a model without wrapping it in DistributedDataParallel, which is all that evaluation mode omits."""
@@ -58,10 +70,16 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
 
     def clip_grad_norm_(self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2) -> Any:
         """Clip the mean gradient. With parameter servers, the returned norm is that of this worker's gradient."""
-        if norm_type != 2:
+        if norm_type != 2 or self.is_fsdp2:
             return super().clip_grad_norm_(parameters, max_norm, norm_type)
         self.unscale_gradients()
         return clip_grad_norm(environment.training(), parameters, max_norm)
+
+
+def connect_for_mesh(parallelism_config: object | None) -> None:
+    """Connect the workers if the next Accelerator will create a device mesh, which needs torch's own groups."""
+    if parallelism_config is not None or os.environ.get("ACCELERATE_USE_PARALLELISM_CONFIG", "").lower() == "true":
+        environment.connect_workers()
 
 
 def order_by_epoch(loader: Any, seed: int, epoch: int) -> None:

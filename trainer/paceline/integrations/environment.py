@@ -8,8 +8,11 @@ import torch
 import torch.distributed as dist
 
 from paceline import _launch, _training, local_rank
+from paceline._torch.device import GLOO, collective_backend
+from paceline.backends.sharded.setup import NEEDS_RING
 from paceline.control.collectives import store_group
 from paceline_core.devices import CUDA_DEVICES, POD_DEVICES
+from paceline_core.errors import UsageError
 
 if TYPE_CHECKING:
     from paceline.worker.training import Training
@@ -51,6 +54,21 @@ def initialize_process_group() -> None:
     launch = _launch()
     if launch is not None and not dist.is_initialized():
         store_group.initialize(launch.ordinal, launch.world_size, lambda: training().store_client)
+
+
+def connect_workers() -> None:
+    """Replace Paceline's default process group with one of torch's own, over which FSDP2 can send the model.
+
+    Raises UsageError with parameter servers.
+    """
+    if not store_group.is_default():
+        return
+    if not training().launch.spec.ring:
+        raise UsageError(NEEDS_RING)
+    device = torch.accelerator.current_accelerator(check_available=True)
+    on_device = "" if device is None or device.type == "mps" else f",{device.type}:{collective_backend(device)}"
+    dist.destroy_process_group()
+    dist.init_process_group(f"cpu:{GLOO}{on_device}")  # Offloading and whole state dicts also send CPU tensors.
 
 
 def prepare_for_accelerate() -> None:

@@ -11,8 +11,9 @@ import torch
 import transformers
 
 from paceline import local_rank
+from paceline._torch.sharding import reshard
 from paceline.integrations import environment
-from paceline.integrations.accelerate_base import AcceleratorWithoutDDP
+from paceline.integrations.accelerate_base import AcceleratorWithoutDDP, connect_for_mesh
 from paceline.integrations.trainer_progress import TrainerProgress
 from paceline.worker.framework_loop import StepLoss
 from paceline_core.errors import UsageError
@@ -36,7 +37,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     subclass, list it first: `class MyTrainer(Trainer, trl.SFTTrainer)`.
 
     Raises:
-        UsageError: The arguments ask for FSDP or DeepSpeed, or `train` is called twice.
+        UsageError: The arguments ask for FSDP1, DeepSpeed or tensor parallelism, or `train` is called twice.
 
     Example:
         from paceline.integrations.transformers import Trainer
@@ -44,11 +45,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         Trainer(model=model, args=TrainingArguments("out"), train_dataset=data).train()
     """
 
+    model: Any
     _progress: TrainerProgress | None = None  # Set once a Paceline worker trains.
     _has_totals = False  # The totals of a resumed run have been restored.
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create an Accelerator that leaves gradient averaging to Paceline."""
+        if environment.is_worker():
+            connect_for_mesh(getattr(self.args, "parallelism_config", None))
         super().create_accelerator_and_postprocess()
         if not environment.is_worker():
             return
@@ -92,6 +96,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         position = super()._init_training_state(max_steps, steps_per_epoch, epochs, resume_from_checkpoint, trial)
         if not environment.is_worker():
             return position
+        if self.is_fsdp_enabled:  # Trainer would shard the model only after it has chosen where to resume.
+            self.model = self.model_wrapped = self.accelerator.prepare(self.model)
+            reshard(self.model)
         self.create_optimizer()
         self._progress = TrainerProgress(self, NAME, self._totals)
         self._began = time.monotonic()

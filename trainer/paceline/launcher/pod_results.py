@@ -78,7 +78,9 @@ class PodResults:
         launch = self._launch
         folder = launch.output or launch.weights
         if launch.role is Role.WORKER:
-            patterns = weight_files.WHOLE if launch.spec.ring else ()
+            processes = launch.spec.workers.processes
+            ranks = range(launch.ordinal * processes, (launch.ordinal + 1) * processes)
+            patterns = weight_files.of_workers(ranks) if launch.spec.ring else ()
         else:
             patterns = weight_files.of_server(launch.ordinal)
         for pattern in patterns:

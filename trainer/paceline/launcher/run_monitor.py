@@ -418,11 +418,9 @@ class RunMonitor:
 
 def _weights(folder: Path) -> tuple[str | None, str | None]:
     """Merge the weights. Return their SHA-256 and the name of the first non-finite tensor, if any."""
-    if not (folder / "signature.json").exists() and not (folder / "weights.safetensors").exists():
-        return None, None
-    from paceline.model.merged_weights import merge  # Imported late, because it needs NumPy.
+    from paceline.model import merged_weights  # Imported late, because it needs NumPy.
 
-    return merge(folder)
+    return merged_weights.merge(folder) if merged_weights.has_weights(folder) else (None, None)
 
 
 def _installed(package: str) -> str | None:

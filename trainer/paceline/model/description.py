@@ -1,11 +1,11 @@
 """Describe a model and its optimizer as plain data, and refuse what Paceline cannot train."""
 
 import logging
-import sys
 from collections.abc import Iterable
 
 import torch
 
+from paceline._torch.sharding import fsdp_modules, is_dtensor, uses_fsdp1
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.model import optimizers
 from paceline.model.signature import ITEM_BYTES, TRAINABLE, Signature, TensorInfo
@@ -13,10 +13,6 @@ from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
 log = logging.getLogger("paceline")
-NEEDS_WHOLE_MODEL = (
-    "{} needs the whole model on every worker; to use FSDP, DeepSpeed or tensor parallelism (DTensor), run the script "
-    f"without it, with topology {WITHOUT_SERVERS}, and let the script save its own checkpoints"
-)
 COMPLEX = "store the parameter with torch.view_as_real(), and apply torch.view_as_complex() in forward"
 
 
@@ -85,13 +81,7 @@ def warn_of_frozen(parameters: Iterable[torch.Tensor]) -> None:
 
 def is_sharded(model: torch.nn.Module, others: Iterable[torch.Tensor] = ()) -> bool:
     """Return True if FSDP or DTensor has divided the model's parameters, or the `others`, among the workers."""
-    # A script that shards has imported these modules, which take a second to load.
-    dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
-    wrapper = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", None)
-    wrapped = wrapper.fsdp_modules(model) if wrapper is not None else ()
-    return any(each.sharding_strategy.name != "NO_SHARD" for each in wrapped) or any(
-        isinstance(parameter, dtensor) for parameter in (*model.parameters(), *others)
-    )
+    return bool(fsdp_modules(model)) or uses_fsdp1(model) or any(map(is_dtensor, (*model.parameters(), *others)))
 
 
 def refuse_modules(model: torch.nn.Module, world_size: int, sends_gradients: bool = True) -> None:

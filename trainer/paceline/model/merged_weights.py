@@ -1,25 +1,22 @@
-"""Merge the servers' weight slices into one safetensors file per model.
+"""Merge the servers' slices, or a sharded model's shards, into one safetensors file per model.
 
-This module works on raw bytes, so that the end of a run does not wait for torch to be imported. Its output is the same
-as that of `paceline.checkpoint.weights.save`.
+This module works on raw bytes, so that the end of a run does not wait for torch to be imported, and it holds one piece
+in memory at a time. Its output is the same as that of `paceline.checkpoint.weights.save`.
 """
 
 import hashlib
 import json
-import mmap
-import os
-import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count, takewhile
 from pathlib import Path
 
 import numpy
-from safetensors import TensorSpec, serialize_file
 
-from paceline.files import private_writing
-from paceline.files.safetensors_errors import as_os_errors
+from paceline.model import safetensors_files, sharded_weights
+from paceline.model.safetensors_files import StoredTensor
 from paceline.model.signature import Signature, TensorInfo
-from paceline.model.weight_files import FILE, WHOLE, file, shard_file, signature_file
+from paceline.model.weight_files import FILE, WHOLE, file, shard_file, signature_file, worker_file
 
 PLAIN = ("float16", "float32", "float64", "complex64")  # NumPy uses the same names for these dtypes.
 READ_BYTES = 1 << 20  # Per read.
@@ -29,44 +26,96 @@ FRACTION = 0x007F
 
 
 @dataclass(frozen=True)
-class Stored:
-    """A tensor as raw bytes. `dtype` is torch's name for its type."""
+class _Sliced:
+    """A tensor of the servers, and its slices in order."""
 
-    dtype: str
-    shape: tuple[int, ...]
-    data: bytes | memoryview
+    info: TensorInfo
+    slices: Sequence[StoredTensor]
+    is_trained: bool
+
+
+def has_weights(folder: Path) -> bool:
+    """Return True if a training has written weights, or parts of them, into this folder."""
+    return any((folder / name).exists() for name in (FILE, signature_file(), worker_file(0)))
 
 
 def merge(folder: Path) -> tuple[str, str | None]:
-    """Merge the shard files into weight files, and remove the shard files.
+    """Merge the parts into weight files, and remove the parts.
 
     Returns the SHA-256 of the weight files, and the name of the first non-finite tensor or None. With all-reduce, the
-    files already exist and worker 0 reports non-finite tensors instead.
+    workers report non-finite tensors instead.
 
-    Raises FileNotFoundError if no server wrote anything, ValueError if one server's part is missing, and OSError.
+    Raises FileNotFoundError if nothing was written, ValueError if a part is missing, and OSError.
     """
     non_finite = None
-    if not (folder / FILE).exists():
-        models: dict[int, dict[str, Stored]] = {}
-        trained: dict[int, dict[str, Stored]] = {}
-        aliases: dict[int, dict[str, str]] = {}
-        pair = 0
-        while pair == 0 or (folder / signature_file(pair)).exists():
-            signature = Signature.from_json(json.loads((folder / signature_file(pair)).read_text()))
-            pieces = _pieces(folder, pair)
-            models.setdefault(signature.model, {}).update(_untrained(signature, pieces))
-            trained.setdefault(signature.model, {}).update(_trained(signature, pieces))
-            aliases.setdefault(signature.model, {}).update(signature.aliases)
-            pair += 1
-        for model, tensors in models.items():
-            state_dict = tensors | trained[model]
-            non_finite = non_finite or first_not_finite(trained[model], tensors)
-            state_dict |= {alias: state_dict[name] for alias, name in aliases[model].items() if name in state_dict}
-            _save(state_dict, folder / file(model))
-        for part in folder.glob(shard_file("*")):
-            part.unlink()
+    if (folder / worker_file(0)).exists():
+        _merge_workers(folder)
+    elif not (folder / FILE).exists():
+        non_finite = _merge_servers(folder)
     written = [path for pattern in WHOLE for path in sorted(folder.glob(pattern))]
     return _digest(written), non_finite
+
+
+def is_finite(data: bytes, dtype: str, allows_infinity: bool) -> bool:
+    """Return True if raw values hold no NaN, and no infinity unless that is allowed, as it is in a mask."""
+    if dtype in PLAIN:
+        values = numpy.frombuffer(data, dtype=dtype)
+        return not numpy.isnan(values).any() if allows_infinity else bool(numpy.isfinite(values).all())
+    if dtype == "bfloat16":
+        bits = numpy.frombuffer(data, dtype=numpy.uint16)
+        special = bits[bits & EXPONENT == EXPONENT]
+        return not (special & FRACTION).any() if allows_infinity else not len(special)
+    return True  # Other dtypes, such as integers, are not checked.
+
+
+def _merge_workers(folder: Path) -> None:
+    merged = []
+    for model in takewhile(lambda number: (folder / worker_file(0, number)).exists(), count()):
+        parts = list(takewhile(Path.exists, (folder / worker_file(rank, model) for rank in count())))
+        sharded_weights.join(parts, folder / file(model))
+        merged += parts
+    for part in merged:
+        part.unlink()
+
+
+def _merge_servers(folder: Path) -> str | None:
+    models: dict[int, dict[str, _Sliced]] = {}
+    aliases: dict[int, dict[str, str]] = {}
+    group = 0
+    while group == 0 or (folder / signature_file(group)).exists():
+        signature = Signature.from_json(json.loads((folder / signature_file(group)).read_text()))
+        pieces = _pieces(folder, group)
+        known = models.get(signature.model, {})
+        models[signature.model] = _untrained(signature, pieces) | known | _trained(signature, pieces)
+        aliases.setdefault(signature.model, {}).update(signature.aliases)
+        group += 1
+    non_finite = [_write(folder / file(model), tensors, aliases[model]) for model, tensors in models.items()]
+    for part in folder.glob(shard_file("*")):
+        part.unlink()
+    return next(filter(None, non_finite), None)
+
+
+def _write(path: Path, tensors: Mapping[str, _Sliced], aliases: Mapping[str, str]) -> str | None:
+    """Write one model, and return the name of its first non-finite tensor. Trained ones come first."""
+    named = {**tensors, **{alias: tensors[name] for alias, name in aliases.items() if name in tensors}}
+    non_finite = set[str]()
+
+    def pieces(name: str) -> Iterator[bytes]:
+        tensor = named[name]
+        for piece in tensor.slices:
+            data = piece.read()
+            if not is_finite(data, tensor.info.dtype, allows_infinity=not tensor.is_trained):
+                non_finite.add(name)
+            yield data
+
+    safetensors_files.write(path, (_storable(replace(each.info, name=name)) for name, each in named.items()), pieces)
+    in_order = sorted(tensors, key=lambda name: not tensors[name].is_trained)
+    return next((name for name in in_order if name in non_finite), None)
+
+
+def _storable(info: TensorInfo) -> TensorInfo:
+    """Describe a tensor as `paceline.model.tensor_bytes.storable` converts it."""
+    return replace(info, dtype="float64", shape=(*info.shape, 2)) if info.dtype == "complex128" else info
 
 
 def _digest(files: Iterable[Path]) -> str:
@@ -78,85 +127,28 @@ def _digest(files: Iterable[Path]) -> str:
     return digest.hexdigest()
 
 
-def first_not_finite(trained: Mapping[str, Stored], untrained: Mapping[str, Stored]) -> str | None:
-    """Return the name of the first tensor with a NaN, or of a trained one with an infinity, or None.
-
-    Untrained tensors, such as masks, may contain infinities.
-    """
-    for name, tensor in trained.items():
-        if not _is_finite(tensor, infinities=False):
-            return name
-    return next((name for name, tensor in untrained.items() if not _is_finite(tensor, infinities=True)), None)
-
-
-def _is_finite(tensor: Stored, infinities: bool) -> bool:
-    """Return True if all values are finite. If `infinities` is True, reject only NaN."""
-    if tensor.dtype in PLAIN:
-        values = numpy.frombuffer(tensor.data, dtype=tensor.dtype)
-        return not numpy.isnan(values).any() if infinities else bool(numpy.isfinite(values).all())
-    if tensor.dtype == "bfloat16":
-        bits = numpy.frombuffer(tensor.data, dtype=numpy.uint16)
-        special = bits[bits & EXPONENT == EXPONENT]
-        return not (special & FRACTION).any() if infinities else not len(special)
-    return True  # Other dtypes, such as integers, are not checked.
-
-
-def _save(tensors: Mapping[str, Stored], path: Path) -> None:
-    """Write a safetensors file atomically."""
-    temporary = path.with_suffix(".tmp")
-    # These arrays must stay alive until the file is written.
-    memory = {name: numpy.frombuffer(tensor.data, dtype=numpy.uint8) for name, tensor in tensors.items()}
-    specs = {
-        name: TensorSpec(
-            dtype=tensor.dtype, shape=tensor.shape, data_ptr=memory[name].ctypes.data, data_len=len(tensor.data)
-        )
-        for name, tensor in tensors.items()
-    }
-    with as_os_errors(path):
-        serialize_file(specs, temporary)
-    private_writing.set_mode(temporary)
-    os.replace(temporary, path)
-
-
-def _pieces(folder: Path, pair: int) -> dict[str, memoryview]:
-    parts = sorted(folder.glob(shard_file("*", pair)))
-    if pair == 0:  # The pattern also matches the files of other optimizer groups.
+def _pieces(folder: Path, group: int) -> dict[str, StoredTensor]:
+    parts = sorted(folder.glob(shard_file("*", group)))
+    if group == 0:  # The pattern also matches the files of other optimizer groups.
         parts = [p for p in parts if p.name.count(".") == 1]
-    return {name: piece for part in parts for name, piece in _tensors(part)}
+    return {name: piece for part in parts for name, piece in safetensors_files.contents(part)[0].items()}
 
 
-def _tensors(path: Path) -> Iterator[tuple[str, memoryview]]:
-    """Yield a safetensors file's tensors as memory-mapped views, so that only joined tensors need memory.
-
-    The file consists of the header's length, a JSON header with each tensor's offsets, and the data.
-    """
-    with path.open("rb") as file:
-        contents = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-    start = 8 + struct.unpack_from("<Q", contents)[0]
-    for name, entry in json.loads(bytes(contents[8:start])).items():
-        if name != "__metadata__":
-            first, end = entry["data_offsets"]
-            yield name, contents[start + first : start + end]
-
-
-def _trained(signature: Signature, pieces: Mapping[str, memoryview]) -> dict[str, Stored]:
-    slices: dict[int, list[tuple[int, memoryview]]] = {}
+def _trained(signature: Signature, pieces: Mapping[str, StoredTensor]) -> dict[str, _Sliced]:
+    slices: dict[int, dict[int, StoredTensor]] = {}
     for name, piece in pieces.items():
         index, colon, start = name.partition(":")
         if colon and index.isdigit():
-            slices.setdefault(int(index), []).append((int(start), piece))
-    return {info.name: _joined(info, sorted(slices.get(i, []))) for i, info in enumerate(signature.parameters)}
+            slices.setdefault(int(index), {})[int(start)] = piece
+    return {
+        info.name: _Sliced(info, [piece for _, piece in sorted(slices.get(index, {}).items())], is_trained=True)
+        for index, info in enumerate(signature.parameters)
+    }
 
 
-def _joined(info: TensorInfo, pieces: Sequence[tuple[int, memoryview]]) -> Stored:
-    data = pieces[0][1] if len(pieces) == 1 else b"".join(piece for _, piece in pieces)
-    if len(data) != info.nbytes:
-        raise ValueError(f"{info.name} has {len(data)} bytes, expected {info.nbytes}")
-    if info.dtype == "complex128":  # This matches `paceline.model.tensor_bytes.storable`.
-        return Stored("float64", (*info.shape, 2), data)
-    return Stored(info.dtype, tuple(info.shape), data)
-
-
-def _untrained(signature: Signature, pieces: Mapping[str, memoryview]) -> dict[str, Stored]:
-    kept = [info for info in signature.untrained if info.name not in signature.transient]
-    return {info.name: _joined(info, [(0, pieces.get(info.name, memoryview(b"")))]) for info in kept}
+def _untrained(signature: Signature, pieces: Mapping[str, StoredTensor]) -> dict[str, _Sliced]:
+    return {
+        info.name: _Sliced(info, [pieces[info.name]] if info.name in pieces else [], is_trained=False)
+        for info in signature.untrained
+        if info.name not in signature.transient
+    }

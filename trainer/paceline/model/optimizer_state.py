@@ -90,6 +90,11 @@ def on_device(state: State, device: torch.device) -> dict[str, Any]:
     }
 
 
+def is_kept_on_cpu(key: str, settings: Mapping[str, Any]) -> bool:
+    """Return True if an optimizer with these settings keeps this value on the CPU, wherever its parameter is."""
+    return key in ON_CPU and not (settings.get("capturable") or settings.get("fused"))
+
+
 def cut(parameter: torch.Tensor, state: State, piece: Slice) -> dict[str, Any]:
     """Return the state of one slice of a parameter."""
 

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from safetensors.torch import load, save
 
+from paceline._torch.sharding import is_dtensor
 from paceline_core.errors import CheckpointDamaged
 
 SHAPE = "value"  # The name of the JSON entry.
@@ -80,6 +81,8 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else {"float": str(value)}
     if isinstance(value, torch.Tensor):
+        if is_dtensor(value):
+            raise TypeError(f"{path or 'the state'}: a DTensor cannot be saved here: convert it with full_tensor()")
         if value.layout != torch.strided:
             raise TypeError(f"{path or 'the state'}: a sparse tensor cannot be saved: convert it with to_dense()")
         return {"tensor": tensors.keep(value)}

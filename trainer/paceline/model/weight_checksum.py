@@ -4,6 +4,8 @@ from collections.abc import Sequence
 
 import torch
 
+from paceline._torch.sharding import local
+
 STEPS = 500  # Between checksums. One costs about a tenth of a step.
 STEPS_AFTER_REBUILD = 20  # A replacement has lost the script's variables, and may change its weights differently.
 FIRST = (1, 10, 100)  # Early checks, because most divergence starts at the beginning.
@@ -15,9 +17,9 @@ def due(step: int, last: int | None, was_rebuilt: bool = False) -> bool:
 
 
 def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return one int64 checksum per parameter, without waiting for a GPU."""
+    """Return one int64 checksum per parameter, or per local shard, without waiting for a GPU."""
     device = parameters[0].device
-    return torch.stack([_bits(p.detach()).to(device) for p in parameters])
+    return torch.stack([_bits(local(p)).to(device) for p in parameters])
 
 
 def _bits(tensor: torch.Tensor) -> torch.Tensor:

@@ -26,6 +26,16 @@ def shard_file(ordinal: int | str, pair: int = 0) -> str:
     return f"weights-ps-{ordinal}{f'.{pair}' if pair else ''}.safetensors"
 
 
+def worker_file(rank: int, model: int = 0) -> str:
+    """Return the name of the file with one worker's chunks of a sharded model."""
+    return f"weights-worker-{rank}.{model}.safetensors"
+
+
+def of_workers(ranks: range) -> tuple[str, ...]:
+    """Return the patterns of the files that these workers of a ring write."""
+    return *WHOLE, *(f"weights-worker-{rank}.*" for rank in ranks)
+
+
 def of_server(ordinal: int) -> tuple[str, ...]:
     """Return the patterns of the files that a server writes."""
     return f"weights-ps-{ordinal}.*", *(["signature*.json"] if ordinal == 0 else [])

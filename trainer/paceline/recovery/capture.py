@@ -46,7 +46,8 @@ class PendingSnapshot:
         self.group = group  # The optimizer group whose step triggered the checkpoint.
         self.is_last = is_last  # The training ends with this checkpoint.
         self._host = host
-        parameters = [trained_parameters(each.optimizer) for each in host.groups] if host.is_exact else []
+        is_compared = host.is_exact and not host.saves_with_snapshot
+        parameters = [trained_parameters(each.optimizer) for each in host.groups] if is_compared else []
         if sum(parameter.nbytes for own in parameters for parameter in own) > MAX_CHANGED_BYTES:
             parameters = []
         self._saved = [[parameter.detach().clone() for parameter in own] for own in parameters]

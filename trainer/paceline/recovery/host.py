@@ -67,9 +67,10 @@ class ResumeHost:
 
     groups: Sequence[OptimizerGroup] = ()
     rounds: Rounds | None = None  # Set with local steps.
-    repair: Repair | None = None  # Set in a ring.
+    repair: Repair | None = None  # Set in a ring with a whole model.
     is_exact = True  # A resumed run must produce the same weights as an undisturbed one.
     learner_size = 1
+    saves_with_snapshot = False  # The weights are copied when the snapshot is, so it need not hold later changes.
     publishes_snapshots = False  # A lost worker is replaced alone, so snapshots are also needed between checkpoints.
     snapshots_untrained = False  # The backend's checkpoints lack changes to untrained tensors after the step.
 

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from xxhash import xxh3_64
 
+from paceline._torch.sharding import local
 from paceline_core.errors import UsageError
 
 SAMPLE = 16  # Elements that are hashed per tensor.
@@ -80,6 +81,6 @@ def _digest(state: Mapping[Any, Mapping[str, Any]]) -> str:
     found = xxh3_64()
     for parameter, values in state.items():
         for name, value in values.items():
-            sample = value.detach().flatten()[:SAMPLE].tolist() if isinstance(value, torch.Tensor) else value
+            sample = local(value).flatten()[:SAMPLE].tolist() if isinstance(value, torch.Tensor) else value
             found.update(f"{parameter} {name} {sample}".encode())
     return found.hexdigest() if state else ""

@@ -71,10 +71,10 @@ class ReportedWorker(Message, frozen=True):
     throttled: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
     gpu_clock: Count | None = None
     gpu_limits: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
+    repeats_batches: bool = False
 
     def facts(self) -> WorkerFacts:
         """Return the facts, with short, printable texts."""
         limits = tuple(printable(limit, REASON_LENGTH) for limit in self.gpu_limits)
-        return WorkerFacts(
-            printable(self.node, NODE_LENGTH) or None, self.stage, self.throttled, self.gpu_clock, limits
-        )
+        node = printable(self.node, NODE_LENGTH) or None
+        return WorkerFacts(node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches)

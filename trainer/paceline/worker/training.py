@@ -16,11 +16,13 @@ from typing import Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from paceline._torch import sharding
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
 from paceline.backends.base import Backend, TrainingBackend, WorkerContext
 from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
+from paceline.backends.sharded.setup import MIXED
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
 from paceline.control.stalls.progress_watch import ProgressWatch
@@ -33,7 +35,7 @@ from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts, StepLoop
-from paceline.model.description import NEEDS_WHOLE_MODEL, is_sharded, trained_parameters, warn_of_modules_outside
+from paceline.model.description import is_sharded, trained_parameters, warn_of_modules_outside
 from paceline.recovery.check_files import CheckPlan
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.legacy_replay import is_legacy_replay
@@ -85,8 +87,8 @@ GROUP_EXISTS = (
     "the end of the script, and remove this init_process_group()"
 )
 NEEDS_RING = (
-    f"torch.distributed needs topology {WITHOUT_SERVERS}; set spec.topology to that, or remove init_process_group() "
-    "from the script and use paceline.mean() and paceline.all_gather() for its collectives"
+    f"torch.distributed needs topology {WITHOUT_SERVERS}, and so does a sharded model; set spec.topology to that, or "
+    "remove init_process_group() from the script and use paceline.mean() and paceline.all_gather() for its collectives"
 )
 log = logging.getLogger("paceline")
 
@@ -169,8 +171,9 @@ class Training:
         self._own.check("paceline.distribute()")
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
-        if is_sharded(model, trained_parameters(optimizer)):
-            raise UsageError(NEEDS_WHOLE_MODEL.format("paceline.distribute()"))
+        if self.trainer and self.trainer.is_sharded != is_sharded(model, trained_parameters(optimizer)):
+            raise UsageError(MIXED)
+        sharding.reshard(model)
         warn_of_modules_outside(model, optimizer)
         self._gpu.check_used(model.parameters())
         self._models.append(model)
@@ -194,10 +197,11 @@ class Training:
 
     def _connect(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
         process_counts.refuse_second_process(self.launch, self.store_client)
-        store = self._native.hand_over() if self._native else None
-        self.trainer = factory.connect(self._context, model, optimizer, total_steps, store)
+        self.trainer = factory.connect(self._context, model, optimizer, total_steps, self._native)
         self._native = None
-        self._joined(native=False)
+        self._joined(native=self.trainer.is_sharded)
+        if self.trainer.is_sharded:
+            self.restart_all_on_loss()
         if self.launch.spec.checkpoint is not None:
             self._preemption = Preemption(self.launch, self.trainer.abort)
 
@@ -254,7 +258,8 @@ class Training:
             if is_legacy_replay(self.launch)
             else partial(batch_source, presharded=presharded, lengths=lengths)
         )
-        source = make_source(loader, self._data_sets, self.launch.ordinal, self.launch.world_size)
+        replicas = self._data_sets.replicas
+        source = make_source(loader, self._data_sets, replicas.index, replicas.workers)
         return ShardedLoader(loader, source, self)
 
     def steps(self, batches: Any, total: int) -> StepLoop:

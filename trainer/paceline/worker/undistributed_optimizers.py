@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from paceline._torch.tensors import uncompiled
 from paceline.data.datasets import CommonStore
 from paceline.data.sampling import fingerprint
-from paceline.model.description import trained_parameters
+from paceline.model.description import is_sharded, trained_parameters
 from paceline.model.weight_checksum import checksums
 from paceline_core.errors import WeightsDiffer
 
@@ -58,7 +58,8 @@ class UndistributedOptimizers:
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
         """Record a call of paceline.distribute()."""
         self._distributed.append(optimizer)
-        self._names |= {parameter: name for name, parameter in uncompiled(model).named_parameters()}
+        if not is_sharded(model):  # torch averages a sharded model's gradients for any optimizer.
+            self._names |= {parameter: name for name, parameter in uncompiled(model).named_parameters()}
         self._forget_distributed()
 
     def compare(self) -> None:

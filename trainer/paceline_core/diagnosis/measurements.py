@@ -36,3 +36,4 @@ class WorkerFacts:
     throttled: float | None = None  # The share of recent scheduling periods in which it reached its CPU limit.
     gpu_clock: int | None = None  # MHz.
     gpu_limits: tuple[str, ...] = ()  # Why the GPU's clock is held down.
+    repeats_batches: bool = False  # It computes on another worker's batches, as in tensor parallelism.

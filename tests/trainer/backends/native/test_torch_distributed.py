@@ -292,16 +292,3 @@ def test_different_final_models_cause_a_warning(run: Run, setup: str, part: str 
     outcome = run(START + setup + OWN_DATA, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert (f"ended with different weights in {part or ''}" in outcome.output) == (part is not None), outcome.output
-
-
-@pytest.mark.slow
-def test_distribute_refuses_a_sharded_model(run: Run) -> None:
-    script = """
-import paceline
-from torch.distributed.tensor import DTensor, Shard, init_device_mesh
-model[0].weight = nn.Parameter(DTensor.from_local(torch.ones(4, 8), init_device_mesh("cpu", (2,)), [Shard(0)]))
-paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
-"""
-    outcome = run(START + script, strategy="AllReduce")
-    assert outcome.code == 1, outcome.output
-    assert "paceline.distribute() needs the whole model on every worker" in outcome.result["error"]["message"]

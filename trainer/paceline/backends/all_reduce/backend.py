@@ -1,6 +1,5 @@
 """The backend in which every worker holds the whole model, and gradients are averaged over all workers in each step."""
 
-import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,24 +9,24 @@ import torch
 
 from paceline._torch import device as devices
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
-from paceline.backends.all_reduce.member import RingMember, meet
+from paceline.backends.all_reduce.member import RingMember, check_same_model, meet
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.repair.data_shares import DataShares
 from paceline.backends.all_reduce.repair.rebuild import RingRecovery
 from paceline.backends.all_reduce.repair.registered_modules import RegisteredModules
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer, with_sparse_gradients
 from paceline.backends.all_reduce.save_checks import SaveChecks
+from paceline.backends.all_reduce.whole_state import WholeState
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.gradient_heap import keep_freed_memory
-from paceline.model.signature import Signature
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.terminal import script_warnings
-from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, UsageError
+from paceline_core.errors import PacelineError, PeerLost, UsageError
 from paceline_core.launch import Launch, Slowdown, Slowed
 
 NO_MINIMUM = (
@@ -94,8 +93,17 @@ class AllReduceBackend(TrainingBackend):
         )
         self.repair = self._recovery
         self._member.join(self._recovery.connections, device, self._library)
+        self._state = WholeState(context, self._groups)
         self._checkpoints = WorkerCheckpoints(
-            context, self._store, self.resume, self._member.control, self._groups, self._recovery, save_checks
+            context,
+            self._store,
+            self.resume,
+            self._member.control,
+            self._groups,
+            self._state,
+            save_checks,
+            self._recovery.joins,
+            self._recovery.worker_is_waiting,
         )
         self._member.resume_after(self._checkpoints.step)
 
@@ -110,10 +118,11 @@ class AllReduceBackend(TrainingBackend):
             self._member.observer.watch(model, self._on_backward(model))
         is_known = any(group.model is model for group in self._groups)
         signature = describe(model, optimizer, self._models.index(model), is_known)
-        self._check_same_model(signature)
+        check_same_model(self.launch, self._store, len(self._groups), signature)
         process_group = self._recovery.new_group()
         is_replacement = self._recovery.takes_over(len(self._groups))
-        step = self._checkpoints.add(model, optimizer, signature, self._reducer_of)
+        step, restored = self._checkpoints.add(len(self._groups), optimizer)
+        self._state.add(model, optimizer, signature, self._reducer_of, restored)
         names = [info.name for info in signature.parameters]
         gradients = self.launch.spec.gradients
         policy = BucketPolicy.of(gradients, self.launch.world_size)
@@ -130,7 +139,7 @@ class AllReduceBackend(TrainingBackend):
         if is_replacement:
             self._is_replaying = self._is_replaying or replayed > 0
             log.warning(REJOINED, self.launch.ordinal, step, replayed)
-        self._checkpoints.added()
+        self._state.added()
         self.resume.object_added()
         self.telemetry.clock.end_step()
 
@@ -199,7 +208,7 @@ class AllReduceBackend(TrainingBackend):
 
     def before_update(self, group: RingOptimizer) -> None:
         """Handle the start of an update, when the gradients are final."""
-        self._checkpoints.step_begins(group)
+        self._checkpoints.step_begins(self._groups.index(group))
         self._member.steps.sample_norm(group.parameters, group.optimizer)
         self.telemetry.clock.enter("apply")
 
@@ -217,18 +226,17 @@ class AllReduceBackend(TrainingBackend):
         self._member.step_ended(group.sent_bytes, skipped)
         if self._member.weights_due():
             self._report_checksums()
-        self._checkpoints.step_ended(group)
+        self._checkpoints.step_ended(self._groups.index(group))
 
     # ResumeHost.
 
     def untrained_tensors(self) -> list[torch.Tensor]:
         """Return the frozen parameters and buffers of all models."""
-        return [tensor for number in range(len(self._groups)) for tensor in self._checkpoints.untrained(number)]
+        return [tensor for number in range(len(self._groups)) for tensor in self._state.untrained(number)]
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""
-        self._checkpoints.write(checkpoint)
-        self._member.control.send_snapshot(checkpoint, state)
+        self._checkpoints.send_snapshot(checkpoint, state)
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot to the coordinator, or an empty one if a replacement could not use it."""
@@ -258,15 +266,6 @@ class AllReduceBackend(TrainingBackend):
             for name, module in self.script.modules().items()
             if not any(id(tensor) in trained for tensor in [*module.parameters(), *module.buffers()])
         }
-
-    def _check_same_model(self, signature: Signature) -> None:
-        key = f"paceline/model-{len(self._groups)}"
-        if self.launch.ordinal == 0:
-            self._store.set(key, json.dumps(signature.to_json()))
-            return
-        difference = Signature.from_json(json.loads(self._store.get(key))).difference(signature)
-        if difference:
-            raise ModelMismatch(f"worker-{self.launch.ordinal} trains a different model from worker-0: {difference}")
 
     def _on_backward(self, model: torch.nn.Module) -> Callable[[], None]:
         def backward_started() -> None:

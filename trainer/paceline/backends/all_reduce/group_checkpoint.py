@@ -151,5 +151,4 @@ def place_state_value(key: str, value: Any, parameter: torch.Tensor, settings: d
         return value.reshape(-1).to(parameter.device)
     if value.dim() and value.shape == parameter.shape:
         return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
-    on_cpu = key in optimizer_state.ON_CPU and not (settings.get("capturable") or settings.get("fused"))
-    return value if on_cpu else value.to(parameter.device)
+    return value if optimizer_state.is_kept_on_cpu(key, settings) else value.to(parameter.device)

@@ -1,5 +1,6 @@
 """A ring worker's duties besides the reduction: measure steps, help diagnose a broken ring, save weights and leave."""
 
+import json
 import os
 import sys
 import time
@@ -26,7 +27,7 @@ from paceline.telemetry.worker.step_record import StepRecords
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core import finiteness, limits
-from paceline_core.errors import NotFinite, PacelineError, PeerLost
+from paceline_core.errors import ModelMismatch, NotFinite, PacelineError, PeerLost
 from paceline_core.finiteness import MAX_CONSECUTIVE, NONFINITE
 from paceline_core.launch import Launch, Slowed
 from paceline_core.spec import OnNonFinite
@@ -208,3 +209,12 @@ def meet(launch: Launch, store: RendezvousStore, native: bool = False) -> None:
     if launch.servers[0].startswith("127.0.0.1:"):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     store.meet(native)
+
+
+def check_same_model(launch: Launch, store: RendezvousStore, group: int, signature: Signature) -> None:
+    """Raise ModelMismatch if this worker's optimizer group differs from worker 0's."""
+    key = f"paceline/model-{group}"
+    if launch.ordinal == 0:
+        store.set(key, json.dumps(signature.to_json()))
+    elif difference := Signature.from_json(json.loads(store.get(key))).difference(signature):
+        raise ModelMismatch(f"worker-{launch.ordinal} trains a different model from worker-0: {difference}")

@@ -1,6 +1,6 @@
 """The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -35,7 +35,8 @@ from paceline_core.spec import Gradients
 
 SAVES_ITSELF = (
     "spec.checkpoint and --resume cannot save or restore a model that torch.distributed trains, as with DDP or FSDP; "
-    "the script must save and resume by itself, so remove them"
+    "the script must save and resume by itself, so remove them. Or call paceline.distribute(model, optimizer), instead "
+    "of DDP or after fully_shard"
 )
 HAS_NO_CHECKPOINTS = (
     "Paceline saves no checkpoints of a model that torch.distributed trains, as with DDP or FSDP; after a restart, the "
@@ -106,6 +107,10 @@ class NativeBackend(Backend):
             hook.remove()
         return self._store
 
+    def connections(self) -> Collection[int]:
+        """Return the descriptors of the connections that have been opened since the script's rendezvous."""
+        return connections_since(self._other_sockets).keys()
+
     def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
         """Measure the steps of the first DDP model."""
         if self._member is not None:
@@ -171,7 +176,7 @@ class NativeBackend(Backend):
             self._final.add_model(model, is_replicated=self._replicated is None or self._replicated.is_whole)
         self._parameters = parameters
         self._gradient_bytes = gradient_bytes(parameters)
-        connections = connections_since(self._other_sockets) if parameters else {}
+        connections = self.connections() if parameters else ()
         timed = parameters or [torch.empty(0, dtype=torch.float32, device="cpu")]
         telemetry = self.telemetry
         on_backward = self._backward_started if self._times_backward else None

@@ -39,6 +39,10 @@ class SameLoss:
             self._open.clear()
         return self._over
 
+    def stop(self) -> None:
+        """Compare no more, because workers are meant to share their batches."""
+        self._over = True
+
     def averaged(self) -> None:
         """Count a collective call. If workers average in every step, that explains their identical losses."""
         self._averages += 1

@@ -129,6 +129,8 @@ class TrainingStatistics:
             self._log.write(worker, rows)
             self.workers[worker].report(rows, reported, self._knobs.repeats)
             self._metrics.set(metrics.LAST_SEEN, time.time(), str(worker))
+            if facts is not None and facts.repeats_batches:
+                self._same_loss.stop()
             for row in rows:
                 self._metrics.observe(metrics.TRAINING_LATENCY, row.latency)
                 if self._same_loss.add(worker, row.step, row.loss):

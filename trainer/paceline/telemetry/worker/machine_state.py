@@ -26,21 +26,26 @@ GPU_LIMITS = {
 
 
 class MachineState:
-    """The reader for one worker. The training thread calls `set_stage`, and the control client's thread `read`."""
+    """The reader for one worker. The training thread sets its role, and the control client's thread calls `read`."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._stage = 0
+        self.repeats_batches = False
         self._periods = deque[tuple[float, int, int]]()  # When, all scheduling periods, and the throttled ones.
 
     def set_stage(self, stage: int) -> None:
         """Record the worker's position in a pipeline."""
         self._stage = stage
 
+    def mark_repeating_batches(self) -> None:
+        """Record that this worker computes on another one's batches, as in tensor parallelism."""
+        self.repeats_batches = True
+
     def read(self, device: torch.device) -> ReportedWorker:
         """Return the current state. A value that this machine does not offer is left out."""
         clock, limits = gpu_state(device)
-        return ReportedWorker(self._node, self._stage, self._throttled(), clock, limits)
+        return ReportedWorker(self._node, self._stage, self._throttled(), clock, limits, self.repeats_batches)
 
     def _throttled(self) -> float | None:
         counts = cpu_periods(CGROUPS, OWN_CGROUPS)

@@ -60,9 +60,10 @@ class WorkerTelemetry:
         return state
 
     def count_samples(self, count: int) -> None:
-        """Record the size of a batch that the script receives."""
-        self.load.add_samples(count)
-        self.metrics.add(metrics.SAMPLES, count)
+        """Record the size of a batch that the script receives, unless another worker counts the same batch."""
+        if not self.machine.repeats_batches:
+            self.load.add_samples(count)
+            self.metrics.add(metrics.SAMPLES, count)
 
     def describe(self, device: torch.device, backend: str, node: str) -> None:
         """Export where this worker runs."""

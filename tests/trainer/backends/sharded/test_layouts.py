@@ -1,0 +1,217 @@
+"""Sharded models in real runs: they train as one process does, and resume after kills and in other layouts."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from safetensors.torch import load_file
+
+from paceline import cli
+from paceline.checkpoint.storage import lookup
+from tests.scripts import sharded
+from tests.support.runs import manifest, write
+from tests.support.trainer.preemption import gone_on
+from tests.support.trainer.restarts import ended, started
+from tests.support.trainer.sharded import HOOKS, KILL
+
+pytestmark = pytest.mark.slow
+LAYOUTS = sharded.LAYOUTS[1:]
+SETTINGS = {"checkpoint": {"everySteps": 4, "keep": 3}, "gradients": {"maxNorm": 0.2, "timeoutSeconds": 60}}
+FIRST_CHECKPOINT = "checkpoints/step-000000004"
+KILL_WHILE_SAVING = """
+from paceline.checkpoint.shards import Chunks
+at_step(7, lambda _: wait_for_a_checkpoint())
+def save(self, path, original=Chunks.save):
+    original(self, path)
+    if "step-000000008" in str(path) and "optimizer" in path.name and is_first_time():
+        os.truncate(path, 100)
+        send(signal.SIGKILL)
+Chunks.save = save
+at_step(10, lambda _: is_first_time() and time.sleep(60))
+"""
+
+
+def script(layout, *arguments, hook=""):
+    lines = [HOOKS + hook if hook else "", "import runpy, sys", f"sys.argv[1:] = {['--layout', layout, *arguments]!r}"]
+    return "\n".join([*lines, f"runpy.run_path({sharded.__file__!r}, run_name='__main__')"])
+
+
+def training(workers, **settings):
+    return manifest(["python", "train.py"], "AllReduce", workers, **SETTINGS | settings)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(reference):
+    return lambda layout, workers=4: reference(training(1 if layout == "whole" else workers), script(layout))
+
+
+def assert_close(found, expected):
+    torch.testing.assert_close(load_file(found), load_file(expected), rtol=0, atol=1e-6)
+
+
+def assert_same_weights(outcome, expected):
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["weights_sha256"] == expected.result["weights_sha256"], outcome.output
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_layout_equals_one_process(undisturbed, layout):
+    outcome = undisturbed(layout)
+    assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
+    assert "warning" not in outcome.output.lower(), outcome.output
+    assert not list(outcome.folder.glob("weights-worker-*"))
+
+
+@pytest.mark.sweep_except("fsdp-tp")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_killed_worker_ends_with_undisturbed_weights(run, undisturbed, layout):
+    outcome = run(script(layout, hook=KILL), strategy="AllReduce", workers=4, **SETTINGS)
+    assert_same_weights(outcome, undisturbed(layout))
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
+
+
+@pytest.mark.parametrize(("saved", "layout", "workers"), [("fsdp", "fsdp", 2), ("fsdp-tp", "fsdp", 3)])
+def test_checkpoint_of_four_workers_resumes_on_fewer(run, undisturbed, saved, layout, workers):
+    checkpoint = undisturbed(saved).folder / FIRST_CHECKPOINT
+    outcome = run(script(layout), "--resume", str(checkpoint), strategy="AllReduce", workers=workers, **SETTINGS)
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["resumed_from"] == str(checkpoint)
+    assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
+
+
+def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, undisturbed):
+    """Otherwise their replicated weights would drift apart, which fails the run."""
+    seeded_apart = "at_step(1, lambda _: __import__('torch').manual_seed(paceline.rank()))"
+    saved = run(script("fsdp", "--steps", "4", hook=seeded_apart), strategy="AllReduce", workers=2, **SETTINGS)
+    resume = "--resume", str(saved.folder / FIRST_CHECKPOINT)
+    outcome = run(script("tp", "--dropout", "0.5", "--steps", "30"), *resume, strategy="AllReduce", **SETTINGS)
+    assert outcome.code == 0, outcome.output
+    assert "warning" not in outcome.output.lower(), "equal losses are expected"
+
+
+def test_kill_during_a_save_leaves_the_previous_checkpoint(run, undisturbed):
+    outcome = run(script("fsdp", hook=KILL_WHILE_SAVING), strategy="AllReduce", **SETTINGS)
+    assert_same_weights(outcome, undisturbed("fsdp", workers=2))
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
+    assert cli.main(["checkpoint", "verify", str(outcome.folder)]) == 0
+
+
+def test_sigterm_saves_all_shards_and_loses_no_step(undisturbed, tmp_path):
+    terminate = "at_step(6, lambda _: is_first_time() and (Path('happened').touch(), os.kill(os.getppid(), 15)))"
+    slow_down = "\nfor step in range(6, 12): at_step(step, lambda _: paceline._launch().resume or time.sleep(2))"
+    document = training(2, checkpoint={"everySteps": 1000})
+    interrupted = ended(started(tmp_path, document, script("fsdp", hook=terminate + slow_down)), tmp_path)
+    (checkpoint,) = (interrupted.folder / "checkpoints").glob("step-*")
+    assert 6 <= json.loads((checkpoint / "checkpoint.json").read_text())["step"] < 12
+    assert_same_weights(gone_on(tmp_path, interrupted), undisturbed("fsdp", workers=2))
+
+
+def test_restart_from_an_object_store(run, undisturbed, s3_server, monkeypatch, tmp_path):
+    for name, value in s3_server.environment().items():
+        monkeypatch.setenv(name, value)
+    location = f"s3://{s3_server.bucket()}/trainings"
+    settings = SETTINGS | {"checkpoint": {"everySteps": 4, "keep": 3, "to": location}}
+    outcome = run(script("fsdp", hook=KILL), strategy="AllReduce", **settings)
+    assert_same_weights(outcome, undisturbed("fsdp", workers=2))
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
+    assert cli.main(["checkpoint", "export", f"{location}/test/step-000000004", str(tmp_path / "exported")]) == 0
+    assert load_file(tmp_path / "exported")["calls"] == 8
+
+
+def test_every_chunk_is_saved_once_and_by_all_workers(undisturbed):
+    checkpoint = undisturbed("hsdp").folder / FIRST_CHECKPOINT
+    shards = [load_file(path) for path in checkpoint.glob("*.parameters.safetensors")]
+    saved = [sum(tensor.numel() for name, tensor in shard.items() if name != "calls") for shard in shards]
+    assert len(saved) == 4
+    assert min(saved) > 0
+    assert sum(saved) == sum(parameter.numel() for parameter in sharded.Model().parameters())
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_export_and_torch_read_the_same_weights_as_a_whole_checkpoint_has(undisturbed, tmp_path):
+    for layout, version in (("whole", 1), ("fsdp-tp", 2)):
+        checkpoint = undisturbed(layout).folder / FIRST_CHECKPOINT
+        assert lookup.place_of(str(checkpoint)).manifest().format == version
+        assert cli.main(["checkpoint", "export", str(checkpoint), str(tmp_path / layout)]) == 0
+    assert_close(tmp_path / "fsdp-tp", tmp_path / "whole")
+    expected = load_file(tmp_path / "fsdp-tp")
+    loaded = {name: torch.empty_like(tensor) for name, tensor in expected.items() if name.startswith("blocks")}
+    dcp.load(loaded, storage_reader=dcp.HuggingFaceStorageReader(str(checkpoint)), no_dist=True)
+    torch.testing.assert_close(loaded, {name: expected[name] for name in loaded}, rtol=0, atol=0)
+
+
+@pytest.mark.sweep_except("whole-fsdp")
+@pytest.mark.parametrize(("saved", "layout"), [("whole", "fsdp"), ("fsdp", "whole")])
+def test_checkpoint_of_the_other_kind_is_refused(run, undisturbed, saved, layout):
+    checkpoint = undisturbed(saved).folder / FIRST_CHECKPOINT
+    settings = SETTINGS | {"runPolicy": {"backoffLimit": 0}}
+    outcome = run(script(layout), "--resume", str(checkpoint), strategy="AllReduce", workers=1, **settings)
+    assert "load its weights from `paceline checkpoint export`" in outcome.result["error"]["message"], outcome.output
+
+
+def test_one_non_finite_shard_skips_the_update_on_all_workers(run):
+    hook = """
+import torch
+def poison(optimizer):
+    global before
+    before = [each.to_local().clone() for each in optimizer.param_groups[0]["params"]]
+    if paceline.rank() == 1:
+        optimizer.param_groups[0]["params"][-1].grad.to_local().fill_(float("nan"))
+def check(optimizer):
+    assert not paceline.last_step().accepted
+    assert all(map(torch.equal, before, (each.to_local() for each in optimizer.param_groups[0]["params"])))
+    Path(f"skipped-{paceline.rank()}").touch()
+at_step(3, poison)
+at_step(4, check)
+"""
+    outcome = run(script("fsdp", hook=hook), strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    assert "the mean gradient of blocks.1.down.bias is not finite at step 3" in outcome.output
+    assert len(list(Path(outcome.folder.parent).glob("skipped-*"))) == 2
+    assert all(tensor.isfinite().all() for tensor in load_file(outcome.folder / "weights.safetensors").values())
+
+
+FEATURES = """
+import torch, paceline
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+mesh = torch.distributed.device_mesh.init_device_mesh("cpu", (paceline.world_size(),))
+torch.manual_seed(0)
+batches = paceline.shard(torch.utils.data.DataLoader(torch.randn(80, 5), 4, shuffle=True))
+model = nn.Sequential(nn.Linear(5, 7), nn.BatchNorm1d(7), nn.Dropout(0.3), checkpoint_wrapper(nn.Linear(7, 3)))
+fully_shard(model[3], mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32, torch.float32))
+fully_shard(model, mesh=mesh)
+optimizers = [torch.optim.AdamW(model[:2].parameters()), torch.optim.SGD(model[3].parameters(), 0.1, momentum=0.9)]
+for optimizer in optimizers:
+    paceline.distribute(model, optimizer)
+for _ in paceline.epochs(batches, 2):
+    for x in batches:
+        model.zero_grad()
+        model(x).square().mean().backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        model[0].weight.detach().clamp_(-0.3, 0.3)
+    with torch.no_grad():
+        model.eval()(torch.ones(2, 5))
+    model.train()
+"""
+
+
+@pytest.mark.sweep
+@pytest.mark.timeout(1200)
+def test_check_resume_passes_two_optimizers_buffers_and_changes_after_a_step(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    code = cli.main(["check-resume", str(write(tmp_path, FEATURES, manifest(["python", "train.py"], "AllReduce")))])
+    output = capsys.readouterr().out
+    assert code == 0, output
+    assert output.count("exact; all resumed from step") == 3
+
+
+@pytest.mark.sweep
+def test_slow_worker_is_named(run):
+    outcome = run(script("fsdp", "--steps", "40"), "--slow", "worker-1=500ms", strategy="AllReduce")
+    assert (outcome.result["findings"][0]["cause"], outcome.result["findings"][0]["workers"]) == ("compute", [1])

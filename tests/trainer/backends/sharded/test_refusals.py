@@ -1,0 +1,78 @@
+"""What a sharded model cannot do is refused with the cure, before it harms a training."""
+
+import pytest
+import torch
+
+from paceline._torch import compat
+from paceline.backends.sharded import layout
+from paceline_core.errors import UsageError
+
+START = """
+import pytest, torch, paceline
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+def refused(text):
+    return pytest.raises(paceline.UsageError, match=text)
+
+def distribute(model):
+    return paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
+"""
+
+
+@pytest.mark.slow
+def test_mistakes_in_a_script_are_refused(run):
+    script = """
+mesh = init_device_mesh("cpu", (2,))
+with torch.device("meta"), refused("weight is on the meta device.*to_empty"):
+    distribute(fully_shard(nn.Linear(3, 3), mesh=mesh))
+with refused("create the optimizer after fully_shard"):
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    paceline.distribute(fully_shard(model, mesh=mesh), optimizer)
+with refused("sharded over 1 of the 2 workers"):
+    distribute(fully_shard(nn.Linear(3, 3), mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("a", "b"))["b"]))
+batches = paceline.shard([torch.ones(2, 3)] * 4)
+with refused(r"call paceline.distribute\\(\\) before paceline.shard\\(\\)"):
+    distribute(parallelize_module(nn.Linear(3, 4), mesh, ColwiseParallel()))
+
+model = fully_shard(nn.Linear(3, 3), mesh=mesh)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with torch.no_grad():
+    model(torch.ones(2, 3))  # This leaves whole parameters in the model.
+paceline.distribute(model, optimizer)
+with refused("either all sharded or all whole"):
+    distribute(nn.Linear(3, 3))
+with refused("a DTensor cannot be saved"):
+    paceline.state(best={"weights": model.state_dict()})
+with paceline.no_sync():
+    model(torch.ones(2, 3)).sum().backward()
+with refused("ran inside paceline.no_sync"):
+    optimizer.step()
+model(torch.ones(2, 3)).sum().backward()
+optimizer.step()
+"""
+    outcome = run(START + script, strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+
+
+@pytest.mark.slow
+def test_parameter_servers_name_the_topology_to_use(run):
+    script = """
+with refused("and so does a sharded model; set spec.topology"):
+    init_device_mesh("cpu", (1,))
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+distribute(fully_shard(nn.Linear(3, 3), mesh=init_device_mesh("cpu", (1,))))
+"""
+    outcome = run(START + script, workers=1)
+    assert "has sharded (DTensor), set spec.topology to AllReduce" in outcome.result["error"]["message"], outcome.output
+
+
+def test_torch_without_the_checkpoint_planner_is_refused(monkeypatch):
+    monkeypatch.setattr(compat, "find", lambda _: None)
+    with pytest.raises(UsageError, match="which a sharded model needs; install a version of torch") as raised:
+        layout.Layout(0, 1)
+    assert torch.__version__ in str(raised.value)

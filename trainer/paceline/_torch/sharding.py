@@ -1,0 +1,59 @@
+"""DTensors and FSDP2. Their modules take a second to load, so they are used only if the script has imported them."""
+
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from paceline._torch import compat
+
+FEATURE = "a sharded model"
+# The levels that activation checkpointing and torch.compile add to the names of a model's tensors.
+WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod")
+
+
+def is_dtensor(value: object) -> bool:
+    """Return True for a DTensor."""
+    return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this process's shard of a DTensor, or an ordinary tensor itself, detached and without a copy."""
+    if not is_dtensor(tensor):
+        return tensor.detach()
+    with torch.no_grad():
+        shard: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
+    return shard.detach()
+
+
+def fsdp_modules(model: torch.nn.Module) -> list[Any]:
+    """Return the modules to which `fully_shard` was applied."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [module for module in model.modules() if isinstance(module, kind)]
+
+
+def reshard(model: torch.nn.Module) -> None:
+    """Put the sharded parameters back into a model. FSDP2 leaves whole ones there after a lone forward pass."""
+    for module in fsdp_modules(model):
+        module.reshard()
+
+
+def uses_fsdp1(model: torch.nn.Module) -> bool:
+    """Return True if the FullyShardedDataParallel wrapper has divided the model's parameters among the workers."""
+    wrapper = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", None)
+    wrapped = wrapper.fsdp_modules(model) if wrapper is not None else ()
+    return any(each.sharding_strategy.name != "NO_SHARD" for each in wrapped)
+
+
+def fsdp_meshes(model: torch.nn.Module) -> Iterator[Any]:
+    """Yield the meshes over which FSDP2 averages the model's gradients. Raises UsageError if torch hides them."""
+    for module in fsdp_modules(model):
+        state = compat.required("torch.distributed.fsdp:FSDPModule._get_fsdp_state", FEATURE)(module)
+        groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+        yield from (group.mesh_info.mesh for group in groups if group is not None)
+
+
+def own_name(name: str) -> str:
+    """Return the name that a tensor has in the model without wrappers."""
+    return ".".join(part for part in name.split(".") if part not in WRAPPERS)

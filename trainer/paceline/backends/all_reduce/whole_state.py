@@ -1,0 +1,143 @@
+"""Copy a ring worker's share of a whole model for a checkpoint, and load the model from one.
+
+The share is copied at the end of a step, because the script may swap in other weights for evaluation before the next
+batch. It is not yet known then whether more optimizers will step with this batch. So each step copies again until the
+snapshot is captured, and the last copies are written.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from paceline._torch.tensor_watcher import TensorWatcher
+from paceline.backends.all_reduce import group_checkpoint
+from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
+from paceline.backends.base import WorkerContext
+from paceline.checkpoint import part_writer
+from paceline.checkpoint.part_writer import Part
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.untrained_watcher import UntrainedWatcher
+from paceline.model.description import trained_parameters
+from paceline.model.signature import Signature
+from paceline.recovery.capture import MAX_CHANGED_BYTES
+
+
+@dataclass(frozen=True)
+class Filled:
+    """A model and optimizer that were loaded from a checkpoint, and a watcher of all their tensors."""
+
+    model: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    watcher: TensorWatcher
+
+
+class WholeState:
+    """The models and optimizers of one worker. `groups` grows with each call of paceline.distribute()."""
+
+    def __init__(self, context: WorkerContext, groups: Sequence[RingOptimizer]) -> None:
+        self._launch = context.launch
+        self._loop = context.script.loop
+        self._framework = context.script.framework
+        self._groups = groups
+        self._signatures: list[Signature] = []
+        self._others: list[Collection[torch.Tensor]] = []  # Per group, the parameters that earlier groups train.
+        self._filled: dict[int, Filled] = {}  # The groups that were loaded from the checkpoint.
+        # These are filled while a checkpoint is due, with one entry per group.
+        self._copies: list[Part | str] = []
+        self._late: list[UntrainedWatcher] = []
+        self._states: list[TensorWatcher] = []
+
+    def add(
+        self,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        signature: Signature,
+        others: Collection[torch.Tensor],
+        restored: Restored | None,
+    ) -> None:
+        """Add a group, and load it from `restored`. `others` are the parameters of earlier groups.
+
+        Raises ModelMismatch or CheckpointDamaged.
+        """
+        number = len(self._signatures)
+        self._signatures.append(signature)
+        self._others.append(others)
+        if restored is not None:
+            group_checkpoint.restore(restored, number, model, optimizer, signature, others)
+            self._filled[number] = Filled(model, optimizer, TensorWatcher(partial(_all_tensors, model, optimizer)))
+
+    def added(self) -> None:
+        """Take the newest group's weights, after worker 0's broadcast, as the restored state."""
+        if (restored_group := self._filled.get(len(self._signatures) - 1)) is not None:
+            restored_group.watcher.reset()
+
+    def restore_again(self, restored: Restored) -> None:
+        """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""
+        has_changed = any(filled.watcher.has_changed() for filled in self._filled.values())
+        loaded = {number: (filled.model, filled.optimizer) for number, filled in self._filled.items()}
+        self._filled = {}  # The watchers would keep the optimizer's state alive while it is loaded again.
+        if has_changed:
+            for number, (model, optimizer) in loaded.items():
+                signature = self._signatures[number]
+                group_checkpoint.restore(restored, number, model, optimizer, signature, self._others[number])
+                self._groups[number].mark_synchronized()
+
+    def untrained(self, number: int) -> list[torch.Tensor]:
+        """Return one group's frozen parameters and buffers."""
+        return [*group_checkpoint.untrained(self._groups[number].model, self._signatures[number]).values()]
+
+    def checkpoint_due(self) -> None:
+        """Copy this worker's share of every group."""
+        self._follow_structure()
+        self._copies.clear()
+        for number in range(len(self._groups)):
+            copied = partial(group_checkpoint.share, self._launch, self._groups, self._signatures, number)
+            self._copies.append(part_writer.attempt(copied))
+        self._states = [TensorWatcher(partial(_state_tensors, group.optimizer)) for group in self._groups]
+        if self._launch.ordinal == 0 and not any(isinstance(part, str) for part in self._copies):
+            self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._groups))]
+
+    def take_parts(self) -> list[Part | str]:
+        """Return the copies, with what the script has changed since the step."""
+        if self._follow_structure():  # The snapshot has the structure from after the step.
+            self.checkpoint_due()
+        parts = [self._with_late_changes(n, self._with_late_state(n, copied)) for n, copied in enumerate(self._copies)]
+        self._copies = []
+        self._late = []
+        self._states = []
+        return parts
+
+    def _follow_structure(self) -> bool:
+        """Accept the changes to the model that its framework restores, such as pruning. Return True for new ones."""
+        if self._framework is None or not self._framework.restores_structure():
+            return False
+        before = self._signatures
+        self._signatures = [group_checkpoint.described_now(self._groups, before, n) for n in range(len(before))]
+        return self._signatures != before
+
+    def _with_late_state(self, number: int, copied: Part | str) -> Part | str:
+        """Update the copy if the script loaded or cleared the optimizer state after the step."""
+        if isinstance(copied, str) or not self._states[number].has_changed():
+            return copied
+        group = self._groups[number]
+        signature = self._signatures[number]
+        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, group, signature))
+
+    def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
+        if isinstance(copied, str) or not self._late:
+            return copied
+        late = self._late[number]
+        is_computed = self._loop.has_gradients
+        renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number])
+        return part_writer.attempt(lambda: renewed(late.found(is_computed, MAX_CHANGED_BYTES)))
+
+
+def _all_tensors(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [*model.parameters(), *model.buffers(), *trained_parameters(optimizer), *_state_tensors(optimizer)]
+
+
+def _state_tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    values = [value for state in optimizer.state.values() for value in state.values()]
+    return [value for value in values if isinstance(value, torch.Tensor)]

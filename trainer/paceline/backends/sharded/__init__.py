@@ -1,0 +1,1 @@
+"""Training of a model that FSDP2 or tensor parallelism has sharded. torch reduces the gradients."""

@@ -1,0 +1,168 @@
+"""Save and restore a sharded model. Each worker copies, writes and reads only chunks, and none waits for another."""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+
+from paceline._torch import sharding
+from paceline.backends.sharded.layout import Chunk, Layout
+from paceline.backends.sharded.optimizer import ShardedOptimizer
+from paceline.checkpoint import part_writer
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
+from paceline.model.optimizer_state import is_kept_on_cpu
+from paceline.model.weight_checksum import checksums
+
+
+class Held(NamedTuple):
+    """A tensor of the training. `number` decides which replica saves it, and is None if each worker has its own."""
+
+    tensor: torch.Tensor
+    number: int | None
+
+
+class ShardedState:
+    """One worker's chunks of all optimizer groups. `groups` grows with each call of paceline.distribute().
+
+    They are copied when the snapshot is captured, so that they include what the script changes after a step.
+    """
+
+    def __init__(self, groups: Sequence[ShardedOptimizer], layout: Layout, rank: int) -> None:
+        self._groups = groups
+        self._layout = layout
+        self._rank = rank
+        self._loaded: dict[int, list[int]] = {}  # The checksums of each group that was loaded from a checkpoint.
+
+    def checkpoint_due(self) -> None:
+        """Do nothing, because the copy is made with the snapshot."""
+
+    def plan(self, group: ShardedOptimizer) -> None:
+        """Work out this worker's chunks of a new group, while the process groups exist."""
+        for held in self.model_tensors(group).values():
+            self._chunk(held)
+
+    def take_parts(self) -> list[ShardPart | str]:
+        """Copy this worker's chunks of each group, or return why that failed."""
+        return [part_writer.attempt(partial(self._part, number)) for number in range(len(self._groups))]
+
+    def weights(self, model: torch.nn.Module) -> tuple[Chunks, set[str]]:
+        """Return this worker's chunks of a model, without copying those on the CPU, and the keys of trained ones."""
+        groups = [group for group in self._groups if group.model is model]
+        held = {name: each for group in groups for name, each in self.model_tensors(group).items()}
+        names = {name: each for group in groups for name, each in _state_dict_names(group).items()}
+        trained = {info.name for group in groups for info in group.signature.parameters}
+        return self._chunks(held, names, lambda tensor: tensor.cpu().contiguous()), trained
+
+    def restore(self, restored: Restored, number: int) -> None:
+        """Load a group from a checkpoint of any layout. Raises ModelMismatch or CheckpointDamaged."""
+        group = self._groups[number]
+        restored.check_model(number, group.signature, is_sharded=True)
+        reader = ShardReader(restored, number, self._rank)
+        tensors = self.model_tensors(group)
+        reader.fill("parameters", {key: self._target(tensors[key]) for key in tensors.keys() & reader.index.parameters})
+        group.optimizer.state.clear()
+        for key, saved in (*reader.index.optimizer.items(), *reader.index.values.items()):
+            index, _, name = key.partition(":")
+            parameter = group.parameters[int(index)]
+            is_on_cpu = is_kept_on_cpu(name, group.optimizer.param_groups[group.signature.groups[int(index)]])
+            value = _empty_state(saved, parameter, is_on_cpu) if isinstance(saved, Entry) else saved
+            group.optimizer.state[parameter][name] = value
+        reader.fill("optimizer", {key: self._target(held) for key, held in _state_tensors(group).items()})
+        self._loaded[number] = self._checksums(group)
+
+    def restore_again(self, restored: Restored) -> None:
+        """Load the groups again that the script has changed since `restore`."""
+        for number, before in [*self._loaded.items()]:
+            if self._checksums(self._groups[number]) != before:
+                self.restore(restored, number)
+        self._loaded.clear()
+
+    def model_tensors(self, group: ShardedOptimizer) -> dict[str, Held]:
+        """Return a group's parameters and buffers by name, without the parameters that only other groups train."""
+        trained = {id(parameter) for each in self._groups for parameter in each.parameters}
+        held = {info.name: Held(group.parameters[n], n) for n, info in enumerate(group.signature.parameters)}
+        held |= {name: Held(each, n) for n, (name, each) in enumerate(group.frozen.items()) if id(each) not in trained}
+        return held | {name: Held(each, _own_unless_sharded(each, 0)) for name, each in group.buffers().items()}
+
+    def _part(self, number: int) -> ShardPart:
+        group = self._groups[number]
+        return ShardPart(
+            step=sum(each.number for each in self._groups),
+            pair=number,
+            pairs=len(self._groups),
+            version=group.number,
+            parameters=self._chunks(self.model_tensors(group), _state_dict_names(group), part_writer.copy),
+            optimizer=self._chunks(_state_tensors(group), {}, part_writer.copy),
+            values={key: value for key, _, value in _state(group) if not isinstance(value, torch.Tensor)},
+            trained=tuple(info.name for info in group.signature.parameters),
+            signature=group.signature.to_json() if self._rank == 0 else None,
+        )
+
+    def _chunks(
+        self, held: dict[str, Held], names: dict[str, tuple[str, ...]], copy: Callable[[torch.Tensor], torch.Tensor]
+    ) -> Chunks:
+        entries = {}
+        tensors = {}
+        for key, each in held.items():
+            tensor = each.tensor
+            chunk = self._chunk(each)
+            is_saved = chunk.is_owner and (all(chunk.sizes) or not tensor.numel())
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            sizes = chunk.sizes if is_saved else None
+            entries[key] = Entry(tuple(tensor.shape), dtype, sharding.is_dtensor(tensor), chunk.offsets, sizes)
+            if is_saved:
+                tensors[key] = copy(sharding.local(tensor))
+        return Chunks(entries, tensors, names)
+
+    def _chunk(self, held: Held) -> Chunk:
+        return self._layout.chunk(held.tensor, self._rank if held.number is None else held.number)
+
+    def _target(self, held: Held) -> Target:
+        return Target(sharding.local(held.tensor), self._chunk(held).offsets)
+
+    def _checksums(self, group: ShardedOptimizer) -> list[int]:
+        held = self.model_tensors(group) | _state_tensors(group)
+        return checksums([each.tensor for each in held.values()]).tolist()
+
+
+def _state(group: ShardedOptimizer) -> Iterator[tuple[str, int, Any]]:
+    """Yield the key, the parameter's index and the value of each entry of the optimizer's state."""
+    for index, parameter in enumerate(group.parameters):
+        for name, value in group.optimizer.state.get(parameter, {}).items():
+            yield f"{index}:{name}", index, value
+
+
+def _state_tensors(group: ShardedOptimizer) -> dict[str, Held]:
+    return {
+        key: Held(value, index if value.shape == group.parameters[index].shape else _own_unless_sharded(value, index))
+        for key, index, value in _state(group)
+        if isinstance(value, torch.Tensor)
+    }
+
+
+def _own_unless_sharded(tensor: torch.Tensor, number: int) -> int | None:
+    """Return the `number` of a Held. Nothing keeps an ordinary buffer, such as BatchNorm's, equal on all workers."""
+    return number if sharding.is_dtensor(tensor) else None
+
+
+def _state_dict_names(group: ShardedOptimizer) -> dict[str, tuple[str, ...]]:
+    """Return the names under which each tensor is in the state dict: several if it is tied, or none."""
+    signature = group.signature
+    kept = (info.name for info in (*signature.parameters, *signature.untrained) if info.name not in signature.transient)
+    names: dict[str, tuple[str, ...]] = {name: (name,) for name in kept}
+    for alias, name in signature.aliases.items():
+        if name in names:
+            names[name] += (alias,)
+    return names
+
+
+def _empty_state(entry: Entry, parameter: torch.Tensor, is_on_cpu: bool) -> torch.Tensor:
+    """Create a tensor of the optimizer's state as the optimizer would."""
+    dtype = getattr(torch, entry.dtype)
+    if entry.shape and entry.shape == parameter.shape:
+        return torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+    if entry.is_dtensor:
+        return parameter.detach().new_zeros(entry.shape, dtype=dtype)
+    return torch.empty(entry.shape, dtype=dtype, device="cpu" if is_on_cpu else parameter.device)
