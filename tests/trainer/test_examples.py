@@ -1,10 +1,12 @@
 """The examples train to what they promise."""
 
 import json
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -105,6 +107,28 @@ def test_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None
     before, *_, after = (float(loss) for loss in re.findall(r"'eval_loss': '([\d.]+)'", done.stdout))
     assert after < before - 0.2
     assert (tmp_path / "lora-adapter/adapter_model.safetensors").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.cluster
+@pytest.mark.timeout(1500)
+def test_sharded_gpt2_survives_a_kill_and_its_result_loads(tmp_path: Path) -> None:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    from paceline.examples.fine_tuning import TEST_WINDOWS, mean_loss, windows
+
+    file = tmp_path / "sharded-gpt2.yaml"
+    file.write_text((EXAMPLES / file.name).read_text().replace("/tmp/checkpoints", str(tmp_path / "checkpoints")))
+    whole = command(file, tmp_path / "run", "--kill", "worker-1@40s")
+    done = subprocess.run(whole, cwd=tmp_path, env=environment(), stdout=subprocess.PIPE, text=True, timeout=1400)
+    assert done.returncode == 0, done.stdout
+    assert "worker-1: was killed" in done.stdout
+    before, *_, after = (float(loss) for loss in re.findall(r"(?:before|after): loss ([\d.]+)", done.stdout))
+    assert after < before - 0.2
+    text = SimpleNamespace(text=Path(os.__file__).parent, files="*.py", characters=25_000, length=64)
+    test = windows(AutoTokenizer.from_pretrained(tmp_path / "run"), text)[-TEST_WINDOWS:]
+    assert mean_loss(AutoModelForCausalLM.from_pretrained(tmp_path / "run"), test) == pytest.approx(after, abs=1e-3)
 
 
 @pytest.mark.slow
