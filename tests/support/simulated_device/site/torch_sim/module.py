@@ -6,18 +6,19 @@ from contextlib import nullcontext
 import torch
 
 from torch_sim.memory import usage
-from torch_sim.timeline import Event, Stream, clock, current_stream, default
+from torch_sim.timeline import Event, Stream, clock, current_stream, default, synchronize
 
-__all__ = ["Event", "Stream", "current_stream"]
+__all__ = ["Event", "Stream", "current_stream", "synchronize"]
 generator = torch.Generator()
 syncs = clock.syncs
+errors = clock.errors
 copied = usage.copied
 collective_seconds = 0.0  # The duration of each collective, once all ranks have started it.
 
 
 def work(seconds):
     """Occupy the current stream."""
-    current_stream().run(seconds)
+    current_stream().submit(seconds=seconds)
 
 
 def host_work(seconds):
@@ -77,8 +78,9 @@ def stream(chosen):
     return chosen or nullcontext()
 
 
-def synchronize(device=None):
-    current_stream().synchronize()
+def pinned_bytes():
+    """Return the pinned host memory that is in use."""
+    return usage.pinned
 
 
 def memory_allocated(device=None):

@@ -1,14 +1,15 @@
 """The device's operators, which run the CPU's kernels on its memory, and its autocast rules."""
 
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 
 import torch
 from torch.utils._device import _device_constructors
 
-from torch_sim import memory, module
-from torch_sim.memory import CPU, CPU_KERNELS, DEVICE_TYPE, adopt, alias, is_on_device, usage
-from torch_sim.timeline import clock, current_stream
+from torch_sim import deferred, memory, module
+from torch_sim.copies import copy
+from torch_sim.memory import CPU, CPU_KERNELS, DEVICE_TYPE, adopt, alias, is_on_device
+from torch_sim.timeline import current_stream
 
 aten = torch.ops.aten
 KEY = "PrivateUse1"
@@ -49,35 +50,45 @@ def register():
     kernels.impl("_copy_from", copy, KEY)
     kernels.impl("_to_copy", to_copy, KEY)
     kernels.impl("resize_", resize, KEY)
-    kernels.impl("record_stream", lambda tensor, stream: None, KEY)
-    torch.Tensor.record_stream = lambda tensor, stream: None
+    torch.Tensor.record_stream = memory.record_stream
     torch.Tensor.pin_memory = lambda tensor, device=None: memory.pin(tensor.clone())
     torch.Tensor.is_pinned = memory.is_pinned
     _device_constructors()  # It caches the real torch.empty, which must keep following the default device.
     torch.empty = memory.empty
-    clone = torch.UntypedStorage.clone
-    torch.UntypedStorage.clone = lambda storage: (_copy_to_device if storage.device.type == DEVICE_TYPE else clone)(
-        storage
-    )
+    _replace_for_storages("clone", _copy_to_device)
+    _replace_for_storages("resize_", memory.resize_storage)
+    _replace_for_storages("size", lambda storage: storage.allocation.nbytes)
     torch.serialization.register_package(1, lambda storage: None, load)
     fallbacks.fallback(torch.library.fallthrough_kernel, f"Autocast{KEY}")
     for operator in (*LOWER_PRECISION, *FULL_PRECISION):
         kernels.impl(operator.default, partial(autocast, operator), f"Autocast{KEY}")
 
 
+def _replace_for_storages(name, replacement):
+    original = getattr(torch.UntypedStorage, name)
+
+    def method(storage, *arguments):
+        return (replacement if hasattr(storage, "allocation") else original)(storage, *arguments)
+
+    setattr(torch.UntypedStorage, name, method)
+
+
 def run(operator, *arguments, **options):
     """Run an operator on the CPU, and return its results on the device."""
+    stream = current_stream()
     aliases = {}
 
     def to_host(value):
         if isinstance(value, list | tuple):
             return type(value)(map(to_host, value))
         if is_on_device(value):
-            host = alias(value) if value.numel() else torch.empty(value.shape, dtype=value.dtype, device=CPU)
+            host = alias(value, stream)
             aliases[id(host)] = host, value
             return host
         if isinstance(value, torch.Tensor) and value.dim() and operator.overloadpacket not in INDEXING:
             raise RuntimeError(f"Expected all tensors to be on the same device, but {operator} got sim:0 and cpu")
+        if isinstance(value, torch.Tensor):
+            return value.clone()  # The operator may run later.
         return CPU if isinstance(value, torch.device) else value
 
     def to_device(value):
@@ -90,12 +101,17 @@ def run(operator, *arguments, **options):
         tensor = aliases[id(value)][1]
         return tensor if tensor.shape == value.shape else adopt(value, into=tensor)  # An `out` argument was resized.
 
-    end = current_stream().run()
-    if operator.overloadpacket in SYNCHRONIZING:
-        clock.wait(end)
-    host_arguments = map(_as_declared, to_host(arguments), operator._schema.arguments)
-    host_options = {name: to_host(value) for name, value in options.items()}
     try:
+        host_arguments = [*map(_as_declared, to_host(arguments), operator._schema.arguments)]
+        host_options = {name: to_host(value) for name, value in options.items()}
+        if operator.overloadpacket in SYNCHRONIZING:
+            stream.synchronize()
+        elif stream.is_blocked and aliases:
+            with suppress(deferred.MustWait):
+                return to_device(deferred.queue(stream, operator, host_arguments, host_options))
+            stream.submit().computed()
+        else:
+            stream.submit()
         with _device_generator() if torch.Tag.nondeterministic_seeded in operator.tags else nullcontext():
             return to_device(operator(*host_arguments, **host_options))
     finally:
@@ -133,28 +149,6 @@ def _device_generator():
         torch.set_rng_state(host_state)
 
 
-def copy(source, target, non_blocking=False):
-    end = current_stream().run()
-    if is_on_device(source) and is_on_device(target):
-        alias(target).copy_(alias(source))
-    elif is_on_device(target):
-        usage.copied["to device"] += target.nbytes
-        if not non_blocking:
-            clock.wait(end)
-        alias(target).copy_(source)
-    elif non_blocking and memory.is_pinned(target):
-        usage.copied["to host"] += source.nbytes
-        content = alias(source).clone()
-        later = target.data  # It has a version counter of its own.
-        later.fill_(float("nan") if target.is_floating_point() else 85)
-        clock.deliver_later(end, partial(later.copy_, content))
-    else:
-        usage.copied["to host"] += source.nbytes
-        clock.wait(end)
-        target.copy_(alias(source))
-    return target
-
-
 def to_copy(tensor, *, dtype=None, device=None, non_blocking=False, memory_format=None, **_):
     target = torch.empty_like(tensor, dtype=dtype, device=device, memory_format=memory_format or torch.preserve_format)
     if non_blocking and target.is_cpu:
@@ -166,7 +160,9 @@ def resize(tensor, size, memory_format=None):
     larger = torch.empty(size, dtype=tensor.dtype, device=CPU, memory_format=memory_format)
     if larger.numel() <= tensor.numel():
         return aten.resize_.default.redispatch(CPU_KERNELS, tensor, size, memory_format=memory_format)
-    larger.view(-1)[: tensor.numel()] = alias(tensor).reshape(-1)
+    if tensor.numel():
+        current_stream().submit().computed()
+        larger.view(-1)[: tensor.numel()] = alias(tensor).reshape(-1)
     return adopt(larger, into=tensor)
 
 
