@@ -1,12 +1,15 @@
 """The accelerator, whichever it is: streams, events, pinned memory, and reading results without waiting."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from paceline._torch.sharding import local
+
 GLOO = "gloo"
+ALIGNMENT = 64  # Bytes, of each buffer in a slab.
 
 
 def module(device: torch.device) -> Any:
@@ -20,8 +23,14 @@ def has_streams(device: torch.device) -> bool:
 
 
 def record_event(device: torch.device, timing: bool = False) -> Any:
-    """Return an event that completes with the work that is now in the device's current stream."""
-    event = module(device).Event(enable_timing=timing)
+    """Return an event that completes with the work that is now in the device's current stream.
+
+    A thread that waits for it sleeps, instead of spinning on a CPU. Events for `timing` are many, and only polled.
+    """
+    try:
+        event = module(device).Event(enable_timing=timing, blocking=not timing)
+    except TypeError:  # Intel's events have no such option.
+        event = module(device).Event(enable_timing=timing)
     event.record(module(device).current_stream(device))
     return event
 
@@ -35,6 +44,40 @@ def is_capturing(device: torch.device) -> bool:
 def host_buffer(shape: int | torch.Size, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Allocate host memory for transfers with `device`. It is pinned if they can be asynchronous."""
     return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=has_streams(device))
+
+
+def host_buffers(sizes: Sequence[int], device: torch.device) -> list[torch.Tensor]:
+    """Allocate a `host_buffer` of bytes for each size.
+
+    torch rounds each pinned allocation up to a power of two, so the buffers are packed into slabs of such sizes.
+    """
+    if not has_streams(device):
+        return [host_buffer(size, torch.uint8, device) for size in sizes]
+    padded = [max(ALIGNMENT, size + -size % ALIGNMENT) for size in sizes]
+    remaining = sum(padded)
+    free: list[torch.Tensor] = []  # The unused end of each slab.
+    buffers = {}
+    for index in sorted(range(len(sizes)), key=lambda index: -padded[index]):
+        size = padded[index]
+        slab = next((number for number, end in enumerate(free) if len(end) >= size), len(free))
+        if slab == len(free):
+            exponent = max((size - 1).bit_length(), remaining.bit_length() - 1)
+            free.append(host_buffer(1 << exponent, torch.uint8, device))
+        buffers[index] = free[slab][: sizes[index]]
+        free[slab] = free[slab][size:]
+        remaining -= size
+    return [buffers[index] for index in range(len(sizes))]
+
+
+def flat_host_buffers(tensors: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+    """Allocate a flat `host_buffer` for each tensor, under the same key."""
+    buffers = {}
+    for device in {tensor.device for tensor in tensors.values()}:
+        own = {key: tensor for key, tensor in tensors.items() if tensor.device == device}
+        raw = host_buffers([tensor.nbytes for tensor in own.values()], device)
+        for (key, tensor), memory in zip(own.items(), raw, strict=True):
+            buffers[key] = memory.view(tensor.dtype)
+    return buffers
 
 
 def collective_backend(device: torch.device) -> str:
@@ -73,6 +116,7 @@ class Readback:
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._event: Any = None
+        tensor = local(tensor)  # A DTensor cannot be copied into a plain tensor.
         if has_streams(tensor.device):
             self._value = host_buffer(tensor.shape, tensor.dtype, tensor.device)
             self._value.copy_(tensor.detach(), non_blocking=True)

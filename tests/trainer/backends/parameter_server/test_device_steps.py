@@ -1,11 +1,14 @@
-"""A worker syncs the simulated accelerator at most twice per step, and sends its final gradients."""
+"""The waits and the pinned memory of workers and servers on the simulated accelerator, and changed gradients."""
 
 import json
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
-from tests.support.runs import Run
+from tests.support.runs import LONGEST_SECONDS, Run, environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("on_device")]
 BUDGET = """
@@ -18,7 +21,8 @@ def clamps(model): model[0].weight.data.mul_(0.99)
 
 for change in (nothing, clips, clamps):
     for layers in (2, 8):
-        model = nn.Sequential(*(part for _ in range(layers) for part in (nn.Linear(64, 64), nn.BatchNorm1d(64))))
+        pinned = torch.sim.pinned_bytes()
+        model = nn.Sequential(*(part for _ in range(layers) for part in (nn.Linear(65, 65), nn.BatchNorm1d(65))))
         model.to("sim")[2].requires_grad_(False)
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         model, optimizer = paceline.distribute(model, torch.optim.SGD(trained, lr=0.01))
@@ -27,13 +31,18 @@ for change in (nothing, clips, clamps):
             torch.sim.syncs.clear()
             torch.sim.copied.clear()
             optimizer.zero_grad()
-            model(torch.randn(4, 64, device="sim")).square().mean().backward()
+            model(torch.randn(4, 65, device="sim")).square().mean().backward()
             if change is clips: change(model)
             torch.sim.work(0.02)
             optimizer.step()
             if change is clamps: change(model)
             counts.append([sync.place for sync in torch.sim.syncs if sync.in_training_thread])
-        copies = torch.sim.copied["to host"] / sum(parameter.nbytes for parameter in trained)
+            spinning = [sync.place for sync in torch.sim.syncs if sync.spins and not sync.in_training_thread]
+            assert not spinning, spinning
+        weights = sum(parameter.nbytes for parameter in trained)
+        pinned = (torch.sim.pinned_bytes() - pinned) / weights
+        assert layers == 2 or 2 <= pinned < 3, pinned  # Separate allocations would be rounded up to 3.8.
+        copies = torch.sim.copied["to host"] / weights
         print("counted", json.dumps([change.__name__, max(counts[2:], key=len), copies]))
 """
 WRITES = """
@@ -73,6 +82,41 @@ def test_step_syncs_accelerator_at_most_twice(run: Run) -> None:
     for change, syncs, copies in rows:
         assert len(syncs) <= 2, (change, syncs)
         assert copies < (2.5 if change == "clamps" else 1.5), change  # A script's changes to parameters are sent too.
+
+
+SERVER = """
+import json, os, torch
+from tests.support.inprocess import Served, Trainee, equal
+from paceline.backends.parameter_server.server import bucket_pool
+bucket_pool.BATCH_BYTES = 16 << 10
+
+def train(gradients, has_gpu):
+    os.environ["PACELINE_SERVER_GPU"] = has_gpu
+    served = Served(gradients=gradients)
+    trainee = Trainee(served.address, gradients=gradients)
+    torch.sim.syncs.clear()
+    trainee.steps(range(3))
+    syncs = len(torch.sim.syncs) / 3
+    buckets = len(served.service.executors[0].shard.buckets)
+    weights = trainee.weights()
+    served.stop()
+    return weights, [buckets, syncs]
+
+for clipping in ({}, {"maxNorm": 0.1}):
+    gradients = {"bucketMib": 1 / 256, **clipping}
+    weights, counts = train(gradients, "1")
+    assert equal(weights, train(gradients, "0")[0])
+    print(json.dumps(counts))
+"""
+
+
+def test_server_waits_for_each_batch_of_buckets_and_not_each_bucket() -> None:
+    command = [sys.executable, "-c", SERVER]
+    root = Path(__file__).parents[4]
+    done = subprocess.run(command, cwd=root, env=environment(), capture_output=True, text=True, timeout=LONGEST_SECONDS)
+    assert done.returncode == 0, done.stderr
+    # Each of two batches waits for its check and its copy. Clipping waits after each batch's mean, and for the norm.
+    assert [json.loads(line) for line in done.stdout.splitlines()] == [[5, 2 * 2], [5, 2 * 3 + 1]]
 
 
 @pytest.mark.sweep

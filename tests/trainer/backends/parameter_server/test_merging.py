@@ -36,7 +36,7 @@ def test_merged_buffers_are_excluded_from_clipping() -> None:
     shard.exempt_from_clipping({2})
     for leaf in shard.leaves[0]:
         leaf.grad = torch.ones(3)
-    assert shard.squares(0) == pytest.approx(6)
+    assert shard.squares() == pytest.approx(6)
     before = [leaf.detach().clone() for leaf in shard.leaves[0]]
     shard.step(0, signature.settings, 1.0, scale=0.5)
     moved = sorted(float((was - leaf.detach())[0]) for was, leaf in zip(before, shard.leaves[0], strict=True))

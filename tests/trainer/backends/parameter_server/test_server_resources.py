@@ -138,9 +138,9 @@ def test_buckets_run_concurrently_and_finish_in_order() -> None:
     together = threading.Barrier(3, timeout=30)
     done = []
 
-    def work(index: int) -> None:
+    def work(batch: range) -> None:
         together.wait()
-        if index == 2:
+        if list(batch) == [2]:
             raise ValueError("the third")
 
     with pytest.raises(ValueError, match="the third"):

@@ -10,6 +10,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
+from paceline._torch.device import Readback
 from paceline._torch.gloo_sockets import SocketQueues
 from paceline._torch.tensors import uncompiled
 from paceline.checkpoint import weights
@@ -134,9 +135,11 @@ class RingMember:
 
     def report_checksums(self, group: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         """Send checksums of the weights, which the coordinator compares with the other workers'."""
-        sums = weight_checksum.checksums(parameters)
+        sums = Readback(weight_checksum.checksums(parameters))
         step = self.number
-        self.control.compare_weights(lambda: Checksums(step, group, dict(zip(names, sums.tolist(), strict=True))))
+        self.control.compare_weights(
+            lambda: Checksums(step, group, dict(zip(names, sums.wait().tolist(), strict=True)))
+        )
 
     def save(self, models: Sequence[torch.nn.Module]) -> None:
         """Write the final weights."""

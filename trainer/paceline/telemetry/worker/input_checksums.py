@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from paceline._torch.device import Readback
 from paceline.model.weight_checksum import checksums
 
 STEPS = 20  # The steps that a process samples.
@@ -38,9 +39,14 @@ class StepInputs:
             return False
         return True
 
+    def start_reading(self) -> None:
+        """Start copying the checksums to the host, so that reading them does not wait for the device's later work."""
+        self.values = [Readback(value) if isinstance(value, torch.Tensor) else value for value in self.values]
+
     def checksum(self) -> int:
         """Return one number for all inputs. This waits for the device, so the reporter's thread calls it."""
-        numbers = [value.tolist() if isinstance(value, torch.Tensor) else value for value in self.values]
+        self.start_reading()
+        numbers = [value.wait().tolist() if isinstance(value, Readback) else value for value in self.values]
         return zlib.crc32(repr(numbers).encode())
 
 
@@ -65,6 +71,7 @@ class InputChecksums:
         self._remaining -= 1
         step = self._step
         self._step = StepInputs()
+        step.start_reading()
         return step
 
     def stop(self) -> None:

@@ -81,13 +81,11 @@ def _number(value: Any) -> tuple[Any, str]:
         return None, f"is a {kind} ({error})"
 
 
-def _from_tensor(value: Any) -> tuple[Any, str]:
+def _from_tensor(value: torch.Tensor) -> tuple[Any, str]:
     if value.numel() != 1:
         return None, f"is a tensor of {value.numel()} elements"
-    if hasattr(value, "placements"):  # A DTensor. Importing its class is slow.
-        if not all(placement.is_replicate() for placement in value.placements):
-            return None, "is a DTensor of which this worker has only a part (call its full_tensor() on all workers)"
-        value = value.to_local()
+    if not all(placement.is_replicate() for placement in getattr(value, "placements", ())):
+        return None, "is a DTensor of which this worker has only a part (call its full_tensor() on all workers)"
     if value.is_cpu and value.dtype in PLAIN and value.layout is torch.strided:
         return float(value.item()), ""
     if value.is_complex() or value.is_meta or value.layout is not torch.strided or value.is_quantized:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from paceline._torch.device import Readback
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -88,4 +89,4 @@ class StepRecords:
         gradients = [p.grad for p in parameters if p.grad is not None and p.grad.layout is torch.strided]
         if gradients and not found_inf:
             norm = torch.nn.utils.get_total_norm(gradients)
-            self._norm = norm if scale is None else norm / scale
+            self._norm = Readback(norm if scale is None else norm / scale)

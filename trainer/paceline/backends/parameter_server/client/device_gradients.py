@@ -106,11 +106,18 @@ class DeviceGradients:
             return None
         return gradient.detach().to(parameter.dtype)
 
+    def _has_buffer(self, index: int) -> bool:
+        buffer = self._buffers.get(index)
+        parameter = self._parameters[index]
+        return buffer is not None and (len(buffer), buffer.dtype) == (parameter.numel(), parameter.dtype)
+
     def _copy(self, index: int, flat: torch.Tensor) -> None:
         device = flat.device
-        buffer = self._buffers.get(index)
-        if buffer is None or (buffer.shape, buffer.dtype) != (flat.shape, flat.dtype):
-            buffer = self._buffers[index] = devices.host_buffer(flat.shape, flat.dtype, device)
+        if not self._has_buffer(index):
+            trained = {n: each for n, each in enumerate(self._parameters) if each.requires_grad and not each.is_cpu}
+            missing = {n: parameter for n, parameter in trained.items() if not self._has_buffer(n)}
+            self._buffers |= devices.flat_host_buffers(missing | {index: flat})
+        buffer = self._buffers[index]
         if not devices.has_streams(device):
             buffer.copy_(flat)
             return

@@ -1,6 +1,6 @@
 """The memory that receives parameters: their own if it is contiguous and on the CPU, and otherwise a staging copy."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -18,16 +18,16 @@ class Targets:
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
-        self._flat = [_flat(p) for p in parameters]
+        self._flat = _flat(dict(enumerate(parameters)))
         self._addresses = [p.data_ptr() for p in parameters]
         self.transfers: Sequence[Any] = ()  # The device events that end the latest copies.
 
     def refresh(self) -> None:
         """Follow parameters whose memory was replaced, for example by model.to()."""
-        for index, parameter in enumerate(self._parameters):
-            if parameter.data_ptr() != self._addresses[index]:
-                self._flat[index] = _flat(parameter)
-                self._addresses[index] = parameter.data_ptr()
+        moved = {index: p for index, p in enumerate(self._parameters) if p.data_ptr() != self._addresses[index]}
+        self._flat |= _flat(moved)
+        for index, parameter in moved.items():
+            self._addresses[index] = parameter.data_ptr()
 
     def pieces(self, bucket: Bucket) -> list[memoryview]:
         """Return writable views of the bucket's bytes, including padding."""
@@ -57,9 +57,10 @@ class Targets:
 
     def _copy(self, to_host: bool) -> None:
         queued = set()
-        for flat, parameter in zip(self._flat, self._parameters, strict=True):
+        for index, parameter in enumerate(self._parameters):
             if _direct(parameter):
                 continue
+            flat = self._flat[index]
             is_queued = devices.has_streams(parameter.device)
             if is_queued:
                 queued.add(parameter.device)
@@ -74,7 +75,6 @@ def _direct(parameter: torch.Tensor) -> bool:
     return parameter.is_cpu and parameter.is_contiguous()
 
 
-def _flat(parameter: torch.Tensor) -> torch.Tensor:
-    if _direct(parameter):
-        return parameter.detach().view(-1)
-    return devices.host_buffer(parameter.numel(), parameter.dtype, parameter.device)
+def _flat(parameters: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+    direct = {index: parameter.detach().view(-1) for index, parameter in parameters.items() if _direct(parameter)}
+    return direct | devices.flat_host_buffers({index: p for index, p in parameters.items() if index not in direct})

@@ -67,7 +67,7 @@ class ShardReplica:
 
     def memory(self) -> list[Bytes]:
         """Return buffers to receive a gradient into."""
-        return self._spare.pop() if self._spare else [self.shard.memory(b.index) for b in self.shard.buckets]
+        return self._spare.pop() if self._spare else self.shard.whole_memory()
 
     def spare(self, mean: list[Bytes]) -> None:
         """Release gradient buffers for reuse."""

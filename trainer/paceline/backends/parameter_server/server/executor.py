@@ -392,13 +392,11 @@ class Executor:
 
     def _average_all(self, version: int, pushes: dict[int, Push]) -> float:
         """Average every bucket, and return the factor that clips the gradient to the maximum norm."""
-        buckets = range(len(self.shard.buckets))
         limit = self._max_norm(pushes)
-        self.shard.pool.run(lambda index: self._average(index, pushes))
+        self.shard.pool.run(lambda batch: self._average(batch, pushes))
         if limit == math.inf:
             return 1.0
-        here = sum((self.shard.squares(index) for index in buckets), 0.0)  # A shard may have no buckets.
-        scale = limit / (math.sqrt(self.rules.total_norm(version, here)) + NORM_EPSILON)
+        scale = limit / (math.sqrt(self.rules.total_norm(version, self.shard.squares())) + NORM_EPSILON)
         return 1.0 if scale > 1 else scale  # A NaN norm makes the gradients NaN too.
 
     def _update(
@@ -413,26 +411,28 @@ class Executor:
         if scale is None and not skipped and self._max_norm(pushes) < math.inf:
             scale = self._average_all(action.version, pushes)
 
-        def update(index: int) -> None:
+        def update(batch: range) -> None:
             if not skipped:
                 if scale is None:
-                    self._average(index, pushes)
-                self.shard.step(index, settings, action.factor, 1.0 if scale is None else scale)
+                    self._average(batch, pushes)
+                for index in batch:
+                    self.shard.step(index, settings, action.factor, 1.0 if scale is None else scale)
 
         self.shard.pool.run(update, updated)
         return 1.0 if scale is None else scale
 
-    def _average(self, index: int, pushes: dict[int, Push]) -> None:
-        """Average one bucket. Raises NotFinite if a worker sent a non-finite gradient without flagging it.
+    def _average(self, batch: range, pushes: dict[int, Push]) -> None:
+        """Average some buckets. Raises NotFinite if a worker sent a non-finite gradient without flagging it.
 
-        Workers check their own gradients, so this ends the training. This bucket is not updated, so the weights stay
-        finite.
+        Workers check their own gradients, so this ends the training. These buckets are not updated, so the weights
+        stay finite.
         """
-        if self._merging:
-            self._merging.average(index, pushes, self.version)
-        else:
-            self.shard.average(index, pushes)
-        if self.rules.checks_gradients and (non_finite := self.shard.not_finite(index, pushes)):
+        for index in batch:
+            if self._merging:
+                self._merging.average(index, pushes, self.version)
+            else:
+                self.shard.average(index, pushes)
+        if self.rules.checks_gradients and (non_finite := self.shard.first_not_finite(batch, pushes)):
             worker, parameter = non_finite
             name = self.shard.signature.parameters[parameter].name
             raise NotFinite(

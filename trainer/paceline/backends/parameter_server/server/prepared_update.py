@@ -47,8 +47,9 @@ class PreparedUpdate:
         """Apply the update to a shard or its replica, bucket by bucket."""
         self.changes.apply(shard, untrained)
 
-        def update(index: int) -> None:
+        def update(batch: range) -> None:
             if not self.skipped:
-                shard.step(index, self.settings, self.factor, self.scale)
+                for index in batch:
+                    shard.step(index, self.settings, self.factor, self.scale)
 
         shard.pool.run(update, updated)

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from paceline._torch.device import host_buffer
+from paceline._torch.device import has_streams, host_buffer, host_buffers
 from paceline._torch.tensors import multiply_each
 from paceline.backends.parameter_server.server.bucket_pool import BucketPool
 from paceline.backends.parameter_server.server.resources import CPU
@@ -83,9 +83,14 @@ class Shard:
         self.buckets = signature.plan(shards, bucket_bytes)[ordinal].buckets
         self.device = device
         self._is_on_cpu = device == CPU
-        self.pool = BucketPool(self.buckets, threads if self._is_on_cpu else 1)
-        self.parameters = [self.memory(b.index) for b in self.buckets]  # On the host. They are always current.
-        self._updated = [bucket.to(device) for bucket in self.parameters]  # The memory that the optimizers update.
+        self.pool = BucketPool(self.buckets, threads, device)
+        self.parameters = self.whole_memory()  # On the host. They are always current.
+        self._updated = self.parameters  # The memory that the optimizers update.
+        if not self._is_on_cpu:
+            self._updated = [
+                Bytes(b, signature.parameters, torch.zeros(b.nbytes, dtype=torch.uint8, device=device))
+                for b in self.buckets
+            ]
         self._uploaded: set[int] = set()  # The buckets in which that memory equals `parameters`.
         self.leaves = [[torch.nn.Parameter(s) for s in b.slices] for b in self._updated]
         self._make_optimizers()
@@ -101,7 +106,7 @@ class Shard:
         """Return the worker's buffer, which holds first its incoming gradients and then its copy of the parameters."""
         with self._lock:  # A worker's connections may call this concurrently.
             if worker not in self._gradients:
-                self._gradients[worker] = [self.memory(b.index) for b in self.buckets]
+                self._gradients[worker] = self.whole_memory()
             return self._gradients[worker]
 
     def release(self, worker: int) -> None:
@@ -113,6 +118,11 @@ class Shard:
         """Allocate host memory for one bucket."""
         bucket = self.buckets[index]
         return Bytes(bucket, self.signature.parameters, host_buffer(bucket.nbytes, torch.uint8, self.device).zero_())
+
+    def whole_memory(self) -> list[Bytes]:
+        """Allocate host memory for all buckets."""
+        buffers = zip(self.buckets, host_buffers([b.nbytes for b in self.buckets], self.device), strict=True)
+        return [Bytes(bucket, self.signature.parameters, raw.zero_()) for bucket, raw in buffers]
 
     def received(self, worker: int, index: int) -> Bytes:
         """Return one bucket of a worker's gradients on the shard's device. Averaging may overwrite it."""
@@ -156,6 +166,14 @@ class Shard:
             leaf.grad = gradient
         return True
 
+    def first_not_finite(self, batch: range, pushes: Mapping[int, Push]) -> tuple[int, int] | None:
+        """Return the first result of `not_finite` for these buckets. If there is none, wait once for a device."""
+        if not self._is_on_cpu:
+            gradients = [leaf.grad for index in batch for leaf in self.leaves[index] if leaf.grad is not None]
+            if all_finite(gradients):
+                return None
+        return next(filter(None, (self.not_finite(index, pushes) for index in batch)), None)
+
     def not_finite(self, index: int, pushes: Mapping[int, Push]) -> tuple[int, int] | None:
         """Return the worker and parameter that made a freshly averaged bucket non-finite, or None.
 
@@ -190,15 +208,16 @@ class Shard:
         for position, (leaf, piece) in enumerate(zip(self.leaves[index], mean.to(self.device).slices, strict=True)):
             leaf.grad = None if position in without else piece
 
-    def squares(self, index: int) -> float:
-        """Return the squared norm of one bucket's gradient."""
-        gradients = self._normed(index)
+    def squares(self) -> float:
+        """Return the squared norm of the shard's gradient, summed bucket by bucket, with one wait for a device."""
+        buckets = [self._normed(index) for index in range(len(self.buckets))]
         wide = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
-        norms = [torch.linalg.vector_norm(g, dtype=wide.get(g.dtype)) for g in gradients]
-        return float(sum(norm**2 for norm in torch.stack(norms).tolist())) if norms else 0.0
+        norms = [torch.linalg.vector_norm(g, dtype=wide.get(g.dtype)) for gradients in buckets for g in gradients]
+        values = iter(torch.stack(norms).tolist() if norms else ())
+        return float(sum(sum(next(values) ** 2 for _ in gradients) for gradients in buckets))
 
     def step(self, index: int, settings: Sequence[Mapping[str, Any]], factor: float, scale: float = 1.0) -> None:
-        """Update one bucket. `factor` multiplies the learning rate, and `scale` the gradient."""
+        """Update one bucket, within `pool.run`. `factor` multiplies the learning rate, and `scale` the gradient."""
         optimizer = self.optimizers[index]
         before = self._settings[index]
         for group in optimizer.param_groups:
@@ -214,8 +233,8 @@ class Shard:
             self._uploaded.add(index)
         optimizer.step()
         optimizer.zero_grad(set_to_none=True)
-        if not self._is_on_cpu:  # This waits for the uploads too, so the workers' buffers can be reused afterwards.
-            self.parameters[index].raw.copy_(self._updated[index].raw)
+        if not self._is_on_cpu:  # The pool waits for this and the uploads, before the workers' buffers are reused.
+            self.parameters[index].raw.copy_(self._updated[index].raw, non_blocking=has_streams(self.device))
 
     def _normed(self, index: int) -> list[torch.Tensor]:
         """Return the gradients of one bucket that are subject to clipping."""
