@@ -3,6 +3,7 @@
 import json
 import socket
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from torch import nn
 
 from paceline.backends.all_reduce import ring_rounds
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
+from paceline.backends.all_reduce.collective_sums import QuantizedSum
 from paceline.backends.all_reduce.ring_links import RingLinks
 from paceline.backends.all_reduce.ring_rounds import Summand
 from paceline.backends.all_reduce.stream_ring import StreamRing
@@ -128,6 +130,27 @@ def test_rounding_errors_do_not_add_up(workers, encoding, streams, tmp_path, mon
     allowed = 0.8 * steps if encoding is Encoding.BFLOAT16 and not streams else 2
     assert (weights + steps * mean).norm() < allowed * one_step
     assert all(torch.equal(weights, other) for _, other in others)
+
+
+def test_quantized_sum_takes_as_many_operators_with_any_number_of_workers():
+    class Counter(torch.overrides.TorchFunctionMode):
+        count = 0
+
+        def __torch_function__(self, function, types, arguments=(), keywords=None):
+            self.count += 1
+            return function(*arguments, **(keywords or {}))
+
+    def all_to_all(into, rows):
+        into.copy_(rows)
+        return SimpleNamespace(wait=lambda: None)
+
+    def operators(workers):
+        group = SimpleNamespace(size=lambda: workers, rank=lambda: 1, all_to_all=all_to_all)
+        with Counter() as counter:
+            QuantizedSum(group, torch.ones(20_001), torch.zeros(20_001), Encoding.INT8).wait()
+        return counter.count
+
+    assert operators(16) == operators(2)
 
 
 def neighbor(seconds):

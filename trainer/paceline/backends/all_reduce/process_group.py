@@ -4,12 +4,14 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 
+from paceline._torch import device as devices
 from paceline._torch.device import GLOO
 from paceline._torch.gloo_sockets import connections_since, sockets
 from paceline._torch.gloo_work import RingWork, Transfer
@@ -22,7 +24,7 @@ from paceline._torch.process_groups import (
     unregistered_group,
 )
 from paceline.backends.all_reduce import stream_ring
-from paceline.backends.all_reduce.collective_sums import BFloat16Sum, CollectiveMean, QuantizedSum
+from paceline.backends.all_reduce.collective_sums import BFloat16Sum, CollectiveMean, QuantizedSum, SideStreamSum
 from paceline.backends.all_reduce.direct_sum import Star, connect, is_small
 from paceline.backends.all_reduce.ring_links import connect_links
 from paceline.backends.all_reduce.ring_rounds import Summand
@@ -67,6 +69,7 @@ class RingGroup:
         self.star: Star | None = None  # The connections for small sums, if there are any.
         self.stream: StreamRing | None = None  # Those for large and encoded ones.
         self._has_ended = has_ended  # Returns True if a connection has closed; None if the library always reports it.
+        self._side_stream: Any = None  # An accelerator's stream for encoded sums.
         self._refusal: PacelineError | None = None  # If set, every collective raises this.
 
     def use(self, made: Any, star: Star | None) -> None:
@@ -114,12 +117,17 @@ class RingGroup:
             return self.stream.encoded_sum(values, residual, encoding)
         if encoding is Encoding.BFLOAT16:
             return BFloat16Sum(self, values, residual)
-        return QuantizedSum(self, values, residual, encoding)
+        start = partial(QuantizedSum, self, values, residual, encoding)
+        if self._has_ended is not None or not devices.has_streams(values.device):  # gloo's waits block the host.
+            return start()
+        if self._side_stream is None:
+            self._side_stream = devices.module(values.device).Stream(values.device)
+        return SideStreamSum(self._side_stream, values.device, start)
 
-    def all_to_all(self, into: torch.Tensor, data: torch.Tensor, receives: list[int], sends: list[int]) -> Any:
-        """Start sending one part of `data` to each worker. The lists hold the parts' sizes, by rank."""
+    def all_to_all(self, into: torch.Tensor, rows: torch.Tensor) -> Any:
+        """Start sending one row to each worker."""
         self._check_ready()
-        return self._guarded(self.made.alltoall_base(into, data, receives, sends))
+        return self._guarded(self.made.alltoall_base(into, rows, [], []))
 
     def end(self) -> None:
         """Drop the group and close its direct connections."""

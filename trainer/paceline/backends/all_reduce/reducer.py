@@ -256,7 +256,8 @@ class Reducer:
         self._flags = self._frozen_or_not()
         trained = [p for p, flag in zip(self._parameters, self._flags, strict=True) if flag]
         dense = [p for p in trained if p not in self._sparse]
-        self._buckets: list[DenseBucket | SparseBucket] = [
+        self._buckets: list[DenseBucket | SparseBucket] = []  # Free the old buffers before new ones are allocated.
+        self._buckets = [
             *self.policy.buckets(dense, self._count, self._keeps),
             *(SparseBucket(p, self._count) for p in trained if p in self._sparse),
         ]
