@@ -1,5 +1,6 @@
 """GPU-specific behavior: non-blocking timing, random states and device assignment."""
 
+import os
 import time
 from collections import OrderedDict
 from pathlib import Path
@@ -66,6 +67,28 @@ def test_cpu_steps_record_no_gpu_data() -> None:
     assert step.device is None
     assert step.as_run() is step
     assert not devices.memory_use(torch.device("cpu"))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("on_device")
+@pytest.mark.parametrize(("file", "expected"), [("dxg", ["0"]), ("kfd", ["0"]), ("null", [])])
+def test_torch_counts_the_gpus_on_a_device_file_that_they_share(file: str, expected: list[str], tmp_path: Path) -> None:
+    (tmp_path / file).touch()
+    assert gpus({name: value for name, value in os.environ.items() if "VISIBLE" not in name}, tmp_path) == expected
+
+
+def test_pinned_slabs_waste_little_of_a_7b_models_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    layer = [4096 * 4096] * 4 + [4096 * 11008] * 3 + [4096] * 2
+    sizes = [2 * numel for numel in [32000 * 4096, *layer * 32, 4096, 32000 * 4096]]
+    slabs = []
+
+    def allocate(size: int, dtype: torch.dtype, _: torch.device) -> torch.Tensor:
+        slabs.append(1 << (size - 1).bit_length())  # As torch's allocator rounds it.
+        return torch.empty(size, dtype=dtype, device="meta")
+
+    monkeypatch.setattr(devices, "host_buffer", allocate)
+    assert [len(buffer) for buffer in devices.host_buffers(sizes, torch.device("cuda"))] == sizes
+    assert sum(slabs) < 1.01 * sum(sizes)
 
 
 def test_gpus_are_divided_among_workers(tmp_path: Path) -> None:

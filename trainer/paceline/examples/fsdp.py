@@ -1,6 +1,7 @@
 """Train a small network with FSDP2. This is a plain torch.distributed script: it does not use Paceline's API."""
 
 import argparse
+import os
 
 import torch
 import torch.distributed as dist
@@ -20,7 +21,8 @@ def main() -> None:
     options = parser.parse_args()
 
     device = torch.accelerator.current_accelerator(check_available=True)
-    if device is None or device.type == "mps":  # Apple's GPUs have no collectives.
+    # Apple's GPUs have no collectives, and NCCL refuses workers that share a GPU.
+    if device is None or device.type == "mps" or "PACELINE_SHARES_GPU" in os.environ:
         device = torch.device("cpu")
     dist.init_process_group(dist.get_default_backend_for_device(device))
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
@@ -29,7 +31,7 @@ def main() -> None:
     target = nn.Linear(FEATURES, 1).requires_grad_(False).to(device)
     model = nn.Sequential(
         nn.Linear(FEATURES, WIDTH), nn.GELU(), nn.Linear(WIDTH, WIDTH), nn.GELU(), nn.Linear(WIDTH, 1)
-    )
+    ).to(device)
     fully_shard(model[2], mesh=mesh)
     fully_shard(model, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)

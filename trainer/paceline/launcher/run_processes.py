@@ -28,6 +28,8 @@ from paceline_core.launch import SUPERVISOR, Launch, Role, replicas
 from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
+SHARED_DEVICE_FILES = ("dxg", "kfd")  # WSL2 and AMD's driver have one file in /dev for all GPUs.
+COUNT_SECONDS = 60  # For importing torch and counting its GPUs.
 # Socket purposes, named after their command-line options.
 LISTEN = "port"
 METRICS = "metrics-port"
@@ -276,7 +278,19 @@ def gpus(environment: Mapping[str, str], devices: Path = Path("/dev")) -> list[s
     allowed = environment.get("CUDA_VISIBLE_DEVICES")
     if allowed is not None:
         return [name.strip() for name in allowed.split(",") if name.strip()]
-    return [str(number) for number, _ in enumerate(devices.glob("nvidia[0-9]*"))]
+    count = len(list(devices.glob("nvidia[0-9]*")))
+    if not count and any((devices / name).exists() for name in SHARED_DEVICE_FILES):
+        count = _count_with_torch(environment)
+    return [str(number) for number in range(count)]
+
+
+def _count_with_torch(environment: Mapping[str, str]) -> int:
+    """Return the number of GPUs that PyTorch sees. Another process asks, so that this one never loads a driver."""
+    command = [sys.executable, "-P", "-c", "import torch; print(torch.accelerator.device_count())"]
+    try:
+        return int(subprocess.check_output(command, env=environment, stderr=subprocess.DEVNULL, timeout=COUNT_SECONDS))
+    except (subprocess.SubprocessError, ValueError):
+        return 0
 
 
 def gpus_of(worker: int, workers: int, available: Sequence[str]) -> Sequence[str]:

@@ -1,4 +1,4 @@
-"""Inspect NVIDIA's driver and PyTorch's build, to explain why PyTorch sees no GPU."""
+"""Inspect NVIDIA's driver and PyTorch's build, to explain why PyTorch sees no GPU, or why NCCL refuses it."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -9,6 +9,7 @@ import pynvml
 import torch
 
 from paceline_core.devices import CUDA_DEVICES
+from paceline_core.errors import UsageError
 
 MOUNTED_LIBRARIES = "/usr/local/nvidia/lib64"  # GKE mounts the driver here, and leaves the search path to the image.
 
@@ -41,6 +42,18 @@ def inspect() -> Driver:
     has_device_files = any(Path("/dev").glob("nvidia[0-9]*"))
     is_mounted = any(Path(MOUNTED_LIBRARIES).glob("libcuda.so*"))
     return Driver(torch.version.cuda, version, cuda, gpus, has_device_files, is_mounted)
+
+
+def explain_shared_gpu(error: BaseException) -> UsageError | None:
+    """Return the error to report if NCCL has refused a worker that shares its GPU, and otherwise None."""
+    if "nccl" not in str(error).lower() or "invalid usage" not in str(error):
+        return None
+    explained = UsageError(
+        "NCCL needs a GPU for each worker, but these workers share one; start fewer workers, use the backend gloo, or "
+        f"set {CUDA_DEVICES} to an empty value to train on the CPU"
+    )
+    explained.__cause__ = error
+    return explained
 
 
 def likely_cause(driver: Driver, environment: Mapping[str, str], resource: str = "nvidia.com/gpu") -> str:

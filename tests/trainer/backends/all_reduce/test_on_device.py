@@ -23,6 +23,7 @@ SETUP
 x = torch.ones(2, 64, device="sim", dtype=torch.bfloat16)
 for step in range(6):
     if step == 3:
+        spinning = [sync.place for sync in torch.sim.syncs if sync.spins and not sync.in_training_thread]
         gc.collect()
         torch.sim.reset_peak_memory_stats()
         torch.sim.syncs.clear()
@@ -32,6 +33,8 @@ for step in range(6):
     optimizer.step()
     paceline.report(loss=loss)
 syncs = [sync.place for sync in torch.sim.syncs if sync.in_training_thread]
+spinning += [sync.place for sync in torch.sim.syncs if sync.spins and not sync.in_training_thread]
+assert not spinning, spinning  # Such a thread would also hang behind a later collective.
 if paceline.rank() == 0:
     print("FOUND", json.dumps({"syncs": syncs, "peak": torch.sim.max_memory_allocated()}))
 """
@@ -87,6 +90,36 @@ assert [gradient.tolist() for gradient in kept] == [[2 * step] * 3 for step in r
 def test_missing_kept_and_view_gradients_are_averaged(run):
     outcome = run(VIEWS, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
+
+
+INT8 = """
+import json, torch, paceline
+torch.sim.skip_waits()
+torch.sim.collective_seconds = 60
+model = torch.nn.ParameterList(torch.zeros(5000) for _ in range(2)).to("sim")
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
+peak = torch.sim.max_memory_allocated() / 10000
+gradient = torch.linspace(-1, 1, 5000).to("sim")
+begin, end = (torch.sim.Event(enable_timing=True) for _ in range(2))
+for step in range(4):
+    optimizer.zero_grad()
+    first = model[0] * gradient
+    first.register_hook(lambda _: torch.sim.work(400))
+    loss = (first + model[1] * gradient).sum() * (1 + 2 * paceline.rank())
+    begin.record()
+    loss.backward()
+    end.record()
+    optimizer.step()
+error = max((weights + 8 * gradient).abs().max().item() for weights in model)
+print("FOUND", json.dumps([error, peak, begin.elapsed_time(end) / 1e3]))
+"""
+
+
+def test_int8_ring_overlaps_both_exchanges_and_holds_its_buffers_once(run):
+    error, peak, seconds = found(run(INT8, strategy="AllReduce", gradients={"encoding": "Int8", "bucketMib": 0.02}))
+    assert 0 < error < 0.03
+    assert peak == pytest.approx(4 + 8, abs=0.5), "bytes per parameter: its own, the buffer and the residual"
+    assert seconds == pytest.approx(400 + 3 * 60, abs=25), "only the last bucket's collectives follow the backward pass"
 
 
 RESUMABLE = """
@@ -174,3 +207,30 @@ def test_trainer_has_one_local_main_process_and_shuts_its_group_down(run):
     outcome = run(TRAINER, strategy="AllReduce")
     assert found(outcome) == [["sim:0", -7.5, 0, [True] * 4], ["sim:0", -7.5, 0, [False] * 4]]
     assert "not shut down" not in outcome.output
+
+
+def test_nccl_refusal_of_a_shared_gpu_is_explained(run, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    outcome = run("import torch; torch.distributed.init_process_group('simccl')", strategy="AllReduce")
+    assert outcome.code == 1
+    assert "UsageError: NCCL needs a GPU for each worker, but these workers share one" in outcome.output
+
+
+FSDP_EXAMPLE = """
+import sys, torch
+from paceline.examples import fsdp
+sys.argv[1:] = ["--steps", "25"]
+fsdp.main()
+print("uses the device:", torch.sim.max_memory_allocated() > 0)
+"""
+
+
+@pytest.mark.parametrize("visible", ["0", "0,1"])
+@pytest.mark.sweep_except("0,1")
+def test_fsdp_example_uses_gpus_unless_they_are_shared(run, monkeypatch, visible):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    outcome = run(FSDP_EXAMPLE, strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    assert f"uses the device: {visible != '0'}" in outcome.output
+    first, last = map(float, re.findall(r"step \d+: loss ([\d.]+)", outcome.output))
+    assert last < first / 2
