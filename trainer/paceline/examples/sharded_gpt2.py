@@ -53,7 +53,7 @@ def sharded_model(name: str, device: torch.device) -> tuple[Any, Any]:
     reader = dcp.HuggingFaceStorageReader(folder)
     has_head = "transformer.wte.weight" in reader.read_metadata().state_dict_metadata
     shards = model.transformer.state_dict(prefix="transformer." if has_head else "")
-    dcp.load(shards, storage_reader=reader, no_dist=True)
+    dcp.load(shards, storage_reader=reader)
     return model, AutoTokenizer.from_pretrained(folder)
 
 

@@ -207,7 +207,9 @@ class RunHistory:
         """
         counted = self._is_counted(failure)  # Reading the checkpoints can take long.
         self._enable_dry_run(failure["kind"])
-        newest = None if self.is_native else lookup.newest(checkpoints_of(self.request))
+        # A script that is about to distribute a sharded model still looks native, and may have checkpoints.
+        saves_itself = self.is_native and self._spec.checkpoint is None
+        newest = None if saves_itself else lookup.newest(checkpoints_of(self.request))
         if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
             newest = None
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
@@ -220,7 +222,7 @@ class RunHistory:
         )
         self._attempt += 1
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
-        origin = "the start of the script" if self.is_native else origin
+        origin = "the start of the script" if self.is_native and step is None else origin
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
         return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
 

@@ -31,6 +31,15 @@ def save(self, path, original=Chunks.save):
 Chunks.save = save
 at_step(10, lambda _: is_first_time() and time.sleep(60))
 """
+KILL_WHILE_LOADING = """
+def distribute(*arguments, original=paceline.distribute):
+    if paceline.rank() == 0 and paceline._launch().resume and not Path("loading").exists():
+        Path("loading").touch()
+        time.sleep(2)  # Until the runner has seen a script that only uses torch.distributed.
+        os.kill(os.getpid(), signal.SIGKILL)
+    return original(*arguments)
+paceline.distribute = distribute
+"""
 
 
 def script(layout, *arguments, hook=""):
@@ -91,10 +100,10 @@ def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, undistu
     assert "warning" not in outcome.output.lower(), "equal losses are expected"
 
 
-def test_kill_during_a_save_leaves_the_previous_checkpoint(run, undisturbed):
-    outcome = run(script("fsdp", hook=KILL_WHILE_SAVING), strategy="AllReduce", **SETTINGS)
+def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, undisturbed):
+    outcome = run(script("fsdp", hook=KILL_WHILE_SAVING + KILL_WHILE_LOADING), strategy="AllReduce", **SETTINGS)
     assert_same_weights(outcome, undisturbed("fsdp", workers=2))
-    assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [4, 4]
     assert cli.main(["checkpoint", "verify", str(outcome.folder)]) == 0
 
 

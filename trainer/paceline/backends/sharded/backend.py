@@ -72,6 +72,7 @@ class ShardedBackend(TrainingBackend):
         self.groups = self._groups
         self._models = [model]
         self._syncs = True
+        self._in_dry_run = False
         self._has_unreduced_gradients = False
         self._has_skipped = False
         parameters = trained_parameters(optimizer)
@@ -129,7 +130,7 @@ class ShardedBackend(TrainingBackend):
     def no_sync(self) -> Iterator[None]:
         """Have FSDP2 accumulate whole gradients without reducing them."""
         before = self._syncs
-        self._set_sync(False)
+        self._set_sync(self._in_dry_run)  # FSDP2 would keep a dry run's unreduced gradients for the next step.
         try:
             yield
         finally:
@@ -140,8 +141,12 @@ class ShardedBackend(TrainingBackend):
         """Make no steps. All workers make the same dry run, so the model's collectives still match."""
         for model in self._models:
             sharding.reshard(model)
-        with dry_run(self._models, [group.optimizer for group in self._groups], self._member.observer) as run:
-            yield run
+        self._in_dry_run = True
+        try:
+            with dry_run(self._models, [group.optimizer for group in self._groups], self._member.observer) as run:
+                yield run
+        finally:
+            self._in_dry_run = False
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""

@@ -60,8 +60,8 @@ class ShardedState:
         group = self._groups[number]
         restored.check_model(number, group.signature, is_sharded=True)
         reader = ShardReader(restored, number, self._rank)
-        tensors = self.model_tensors(group)
-        reader.fill("parameters", {key: self._target(tensors[key]) for key in tensors.keys() & reader.index.parameters})
+        tensors = {key: held for key, held in self.model_tensors(group).items() if key in reader.index.parameters}
+        reader.fill("parameters", {key: self._target(held) for key, held in tensors.items()})
         group.optimizer.state.clear()
         for key, saved in (*reader.index.optimizer.items(), *reader.index.values.items()):
             index, _, name = key.partition(":")
@@ -70,12 +70,13 @@ class ShardedState:
             value = _empty_state(saved, parameter, is_on_cpu) if isinstance(saved, Entry) else saved
             group.optimizer.state[parameter][name] = value
         reader.fill("optimizer", {key: self._target(held) for key, held in _state_tensors(group).items()})
-        self._loaded[number] = self._checksums(group)
+        self._loaded[number] = _checksums(tensors | _state_tensors(group))
 
     def restore_again(self, restored: Restored) -> None:
         """Load the groups again that the script has changed since `restore`."""
         for number, before in [*self._loaded.items()]:
-            if self._checksums(self._groups[number]) != before:
+            group = self._groups[number]
+            if _checksums(self.model_tensors(group) | _state_tensors(group)) != before:
                 self.restore(restored, number)
         self._loaded.clear()
 
@@ -122,9 +123,9 @@ class ShardedState:
     def _target(self, held: Held) -> Target:
         return Target(sharding.local(held.tensor), self._chunk(held).offsets)
 
-    def _checksums(self, group: ShardedOptimizer) -> list[int]:
-        held = self.model_tensors(group) | _state_tensors(group)
-        return checksums([each.tensor for each in held.values()]).tolist()
+
+def _checksums(held: dict[str, Held]) -> list[int]:
+    return checksums([each.tensor for each in held.values()]).tolist()
 
 
 def _state(group: ShardedOptimizer) -> Iterator[tuple[str, int, Any]]:
