@@ -2492,6 +2492,13 @@ spec:
                     maximum: 2147483647
                     minimum: 0
                     type: integer
+                  restartStrategy:
+                    description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
+                      all pods. Default: InPlace.'
+                    enum:
+                    - InPlace
+                    - Recreate
+                    type: string
                   cleanPodPolicy:
                     description: 'Which pods to delete when the training finishes. Default: Running.'
                     enum:
@@ -2848,6 +2855,9 @@ spec:
               attempt:
                 type: integer
                 description: Number of times that the whole training has restarted.
+              inPlaceRestarts:
+                type: integer
+                description: Number of those restarts that kept pods and restarted their processes.
               attemptWorkers:
                 type: integer
                 description: Number of worker pods that this attempt started with.
@@ -2977,7 +2987,7 @@ spec:
                       description: Whether new pods avoid it.
                     uid:
                       type: string
-                      description: The pod of the latest strike.
+                      description: The pod of the latest strike, and its attempt after the first.
                     message:
                       type: string
                       description: What happened to that pod.

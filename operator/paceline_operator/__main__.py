@@ -20,6 +20,7 @@ from paceline_operator.kubernetes_api import deep_json
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT, LISTED, Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership, run_as_leader
+from paceline_operator.kubernetes_api.pod_links import PodLinks, affordable_links
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.observability import http_pages, logs
 from paceline_operator.observability.metrics import Metrics
@@ -94,10 +95,11 @@ async def _work(
     """Watch from the start and reconcile while leader, until cancelled. Raise on an error or a lost lease."""
     queue: WorkQueue[Key] = WorkQueue(lambda key: key.namespace)
     poller = StatusPoller(settings.poll_seconds, queue.add)
+    links = PodLinks(queue.add, affordable_links())
     series = TrainingSeries()
     cache = TrainingCache()
     soon = asyncio.Event()
-    reconciler = Reconciler(cluster, cache, poller, settings, metrics, series)
+    reconciler = Reconciler(cluster, cache, poller, links, settings, metrics, series)
 
     async def reconcile() -> None:
         metrics.registry.register(series)
@@ -114,6 +116,7 @@ async def _work(
         # Drain the queue while on standby, or keys would pile up for weeks.
         standing_by = group.create_task(queue.run(lambda _: asyncio.sleep(0)))
         group.create_task(poller.run())
+        group.create_task(links.run())
         group.create_task(handlers.resync(cluster, cache, reconciler.owned_objects, queue, health, settings, soon))
         on_pod_event = partial(handlers.pod_changed, queue, cache, health)
         group.create_task(ListWatch(cluster, "Pod", settings.watch, on_pod_event, soon.set, cache.pods_listed).run())

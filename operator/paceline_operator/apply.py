@@ -1,9 +1,10 @@
-"""Apply a decision: delete pods, and create pods with the objects that they need."""
+"""Apply a decision: delete pods, give orders to those that stay, and create pods with the objects that they need."""
 
 import functools
+import logging
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +18,7 @@ from paceline_operator.kubernetes_api.certificate_rotation import CertificateRot
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.concurrent_calls import for_each
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
-from paceline_operator.objects import labels
+from paceline_operator.objects import labels, pods
 from paceline_operator.objects.pod_templates import ServerResources
 from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.scheduling.kueue.workloads import Queueing, Workloads
@@ -28,6 +29,7 @@ from paceline_operator.watches.training_cache import TrainingCache
 # The API server's words for requests that do not fit a LimitRange, or the default limit that it sets.
 LIMIT_RANGE = re.compile(r"usage per (Container|Pod)|limit to request ratio|must be less than or equal to \S+ limit")
 QUOTA_ON_LIMITS = re.compile(r"failed quota: .*must specify .*limits\.")
+log = logging.getLogger("paceline.operator")
 
 
 class Applier:
@@ -62,6 +64,8 @@ class Applier:
         kill = (*decision.kill, *clear(observed, [item["pod"] for item in earlier if item["pod"] is not None]).kill)
         overdue = {p.uid for p in kill}
         gone, problem = await for_each((*decision.delete, *kill), lambda p: self._delete(key, p, p.uid in overdue))
+        _, unsent = await for_each(_orders(subject, observed, decision), lambda order: self._order(key, *order))
+        problem = problem or unsent
         if decision.create and not earlier:
             secret = self.certificates.last_seen(subject)
             trusted = any(p.phase == "Running" for p in observed.current)
@@ -72,7 +76,7 @@ class Applier:
         elif observed.pods and observed.state.result is None:
             await self.owned_objects.update(subject)
         if isinstance(problem, CallFailed):  # Raised only now, so that the other pods are still replaced.
-            raise ObjectRefused.retryable(problem, "delete a pod")
+            raise ObjectRefused.retryable(problem, "change a pod" if problem is unsent else "delete a pod")
         if problem is not None:
             raise problem
         if any(gone):
@@ -91,18 +95,10 @@ class Applier:
     async def _create_all(
         self, subject: Subject, observed: Observed, replicas: Sequence[tuple[Role, int]], queueing: Queueing
     ) -> None:
-        options = {"resumes": resumption.resumes(observed), "needs_dry_runs": resumption.needs_dry_run(observed)}
-        in_place = Role.COORDINATOR if observed.coordinator_was_lost else None
         roles = {role for role, _ in replicas}
         admitted = await self.workloads.placements(queueing, roles)
         gang = await self._pod_groups.create(subject, observed)
-        subject = replace(subject, spec=slow_starts.for_new_pods(subject.spec, observed.state))
-        avoided = bad_nodes.avoided(observed)
-
-        @functools.cache
-        def builder(role: Role, resources: ServerResources) -> PodBuilder:
-            own = {**options, "in_place": role is in_place}
-            return PodBuilder(subject, role, observed.state.attempt, avoided=avoided, resources=resources, **own)
+        builder = _builders(subject, observed)
 
         def pod(role: Role, ordinal: int, resources: ServerResources = ServerResources.REQUESTS) -> Object:
             replica = labels.replica_name(role, ordinal)
@@ -140,6 +136,16 @@ class Applier:
                 raise Conflict
         self._cache.record_pod(Key(subject.namespace, subject.name), created)
 
+    async def _order(self, key: Key, pod: Pod, metadata: Object) -> None:
+        """Give a pod an order. If the operator may not change pods, delete it, so that it is recreated."""
+        try:
+            self._cache.record_pod(key, await self._cluster.patch_pod(key.namespace, pod.name, pod.version, metadata))
+        except CallFailed as error:
+            if error.is_server_side or not error.code:
+                raise
+            log.warning("%s/%s cannot restart in place, and is recreated: %s", key.namespace, pod.name, error)
+            await self._delete(key, pod, at_once=False)
+
     async def _delete(self, key: Key, pod: Pod, at_once: bool) -> bool:
         """Delete a pod. Return True if it was removed immediately."""
         response = await self._cluster.delete_pod(key.namespace, pod.name, pod.uid, at_once)
@@ -150,3 +156,33 @@ class Applier:
         if "resourceVersion" in metadata:  # Absent for a pod that was not yet scheduled.
             self._cache.record_pod(key, response, gone)
         return gone
+
+
+def _builders(subject: Subject, observed: Observed) -> Callable[[Role, ServerResources], PodBuilder]:
+    """Return a function that returns the builder of a role's pods in the current attempt."""
+
+    @functools.cache
+    def builder(role: Role, resources: ServerResources) -> PodBuilder:
+        return PodBuilder(
+            replace(subject, spec=slow_starts.for_new_pods(subject.spec, observed.state)),
+            role,
+            observed.state.attempt,
+            resumes=resumption.resumes(observed),
+            in_place=role is Role.COORDINATOR and observed.coordinator_was_lost,
+            needs_dry_runs=resumption.needs_dry_run(observed),
+            avoided=bad_nodes.avoided(observed),
+            resources=resources,
+        )
+
+    return builder
+
+
+def _orders(subject: Subject, observed: Observed, decision: Decision) -> list[tuple[Pod, Object]]:
+    """Return the pods that get an order, each with the change to its metadata."""
+    builder = _builders(subject, observed)
+    orders = [(pod, pods.stop_order(pod.attempt, grace, observed.now)) for pod, grace in decision.stop]
+    for pod in decision.restart:
+        incarnation = observed.state.incarnation(pod.replica, observed.now)
+        own = builder(pod.role, ServerResources.REQUESTS)
+        orders.append((pod, own.restart_order(pod.ordinal, incarnation, observed.now)))
+    return orders

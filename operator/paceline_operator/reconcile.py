@@ -11,7 +11,7 @@ from typing import ParamSpec, TypeVar
 from paceline_core.launch import Role
 from paceline_operator import clock
 from paceline_operator.apply import Applier
-from paceline_operator.decisions import observe, pod_failures, status, training_answer
+from paceline_operator.decisions import in_place, observe, pod_failures, status, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision, Observed
 from paceline_operator.decisions.observe import Pod, Trouble
@@ -21,6 +21,7 @@ from paceline_operator.failure_bursts import QUIET_SECONDS, FailureBursts
 from paceline_operator.kubernetes_api.api_errors import SERVER_BUSY, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.kubelet import KubeletWarnings
+from paceline_operator.kubernetes_api.pod_links import PodLinks
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.objects import labels, owner_references, pod_templates
 from paceline_operator.objects.labels import MANAGER
@@ -51,6 +52,7 @@ class Reconciler:
         cluster: Cluster,
         cache: TrainingCache,
         poller: StatusPoller,
+        links: PodLinks,
         settings: Settings,
         metrics: Metrics,
         series: TrainingSeries,
@@ -58,6 +60,7 @@ class Reconciler:
         self._cluster = cluster
         self._cache = cache
         self._poller = poller
+        self._links = links
         self._settings = settings
         self._series = series
         self._kubelet_warnings = KubeletWarnings(cluster)
@@ -97,6 +100,7 @@ class Reconciler:
         """Run one pass. `is_read` means that the data was just read from the API server, not only from watches."""
         subject = await self._validator.subject(training)
         if subject is None:
+            self._links.forget(key)
             return await self._validator.remove_when_due(training)
         items = self._cache.pods(key)
         observed, progress = await self._observe(key, training, subject, items)
@@ -169,7 +173,10 @@ class Reconciler:
         generation = training["metadata"]["generation"]
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.reset(workers.replicas)
+        links = self._links.follow(key, pods, releases=state.result is not None)
+        pods = await _offload(items, in_place.as_reported, pods, links.reports)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
+        observed = replace(observed, linked=links.linked, is_linking=links.is_linking)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _first_server(servers) if state.result is None else None
         world_size = observed.as_started.spec.world_size
@@ -194,7 +201,7 @@ class Reconciler:
 
     def _forget(self, key: Key) -> None:
         steps = self._validator, self._applier, self._writer
-        for part in (*steps, self._poller, self._series, self._kubelet_warnings, self._bursts):
+        for part in (*steps, self._poller, self._links, self._series, self._kubelet_warnings, self._bursts):
             part.forget(key)
 
 

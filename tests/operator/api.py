@@ -17,6 +17,7 @@ from paceline_operator.decisions.persisted_state import exact, text
 from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.kubernetes_api import status_poller
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
+from paceline_operator.kubernetes_api.pod_links import PodLinks
 from paceline_operator.kubernetes_api.status_poller import StatusPoller
 from paceline_operator.objects import labels
 from paceline_operator.observability.metrics import Metrics
@@ -253,7 +254,10 @@ class Operator:
         self.cluster = Cluster(api, self.metrics)
         self.cache = TrainingCache(wall_clock=lambda: observe.seconds(TIME) or 0.0)  # what is done is seen at once
         given = settings or Settings()
-        self.reconciler = Reconciler(self.cluster, self.cache, self.poller, given, self.metrics, self.series)
+        self.links = PodLinks(lambda _: None)  # It connects only while a test runs it.
+        self.reconciler = Reconciler(
+            self.cluster, self.cache, self.poller, self.links, given, self.metrics, self.series
+        )
         self.seconds = 0.0  # by which edits are repaired
         self.reconciler._writer._edits._clock = lambda: self.seconds
 

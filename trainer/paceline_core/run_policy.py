@@ -15,6 +15,13 @@ class CleanPodPolicy(StrEnum):
     ALL = "All"
 
 
+class RestartStrategy(StrEnum):
+    """What a full restart does with the pods that are healthy."""
+
+    IN_PLACE = "InPlace"
+    RECREATE = "Recreate"
+
+
 class RunPolicy(Strict):
     """Settings for a training's lifecycle: suspension, deadlines, restarts and cleanup."""
 
@@ -33,6 +40,11 @@ class RunPolicy(Strict):
     )
     backoff_limit: int = Field(
         default=3, ge=0, le=MAX_COUNT, description="Restarts allowed before the training fails. Default: 3."
+    )
+    restart_strategy: RestartStrategy = Field(
+        default=RestartStrategy.IN_PLACE,
+        description="Whether a full restart keeps the healthy pods and restarts their processes, or recreates all "
+        "pods. Default: InPlace.",
     )
     clean_pod_policy: CleanPodPolicy = Field(
         default=CleanPodPolicy.RUNNING, description="Which pods to delete when the training finishes. Default: Running."
@@ -64,5 +76,5 @@ class RunPolicy(Strict):
 
     def for_processes(self) -> "RunPolicy":
         """Return the policy without the operator's newer fields, which an older trainer would reject."""
-        names = ("max_avoided_nodes", "protect_from_autoscalers")
+        names = ("restart_strategy", "max_avoided_nodes", "protect_from_autoscalers")
         return self.model_copy(update={name: RunPolicy.model_fields[name].default for name in names})

@@ -20,8 +20,9 @@ class Timeouts:
     stopped: float = 5.0  # A process that stays stopped (SIGSTOP) for this long is killed.
     settle: float = 1.5  # After the first failure, the runner waits for other processes to fail by themselves.
     coordinator_exit: float = 10.0  # After SIGTERM, the coordinator waits for workers that are terminating too.
-    worker_exit: float = 5.0  # After a failure, the runner kills the other workers this long after SIGTERM.
+    worker_exit: float = 5.0  # After a failure, the other workers are killed this long after SIGTERM.
     server_exit: float = 10.0  # The least time that the runner gives a server after SIGTERM.
+    operator_return: float = 120.0  # A pod whose processes have ended waits this long for an operator that is away.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that passes these timeouts to another process, or nothing for the defaults."""

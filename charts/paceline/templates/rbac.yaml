@@ -25,7 +25,7 @@ metadata:
 rules:
   - {apiGroups: [paceline.dev], resources: [distributedtrainings], verbs: [get, list, watch, delete]}
   - {apiGroups: [paceline.dev], resources: [distributedtrainings/status], verbs: [update]}
-  - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [services], verbs: [create, get, list, watch, update]}
   - {apiGroups: [""], resources: [secrets], verbs: [create, get, update]}
   - {apiGroups: [""], resources: [events], verbs: [list, create]}

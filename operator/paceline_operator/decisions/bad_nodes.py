@@ -120,7 +120,7 @@ def _records(observed: Observed, state: PersistedState) -> tuple[NodeRecord, ...
 def _struck(observed: Observed, state: PersistedState, pod: Pod, strikes: int, message: str) -> PersistedState:
     if not node_records.NODE_NAME.fullmatch(pod.node):
         return state
-    strike = NodeRecord(pod.node, strikes, pod.uid, message)
+    strike = NodeRecord(pod.node, strikes, pod.run_id, message)
     return replace(
         state, nodes=node_records.with_strike(state.nodes, strike, observed.spec.run_policy.max_avoided_nodes)
     )

@@ -12,6 +12,9 @@ UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
 # Wait for a replacement coordinator, which may never exit: the workers reported their end to its predecessor.
 REJOIN_SECONDS = 15.0
+RELEASE_SECONDS = (
+    300.0  # A pod that waits for a restart exits once the training has finished, or is deleted after this.
+)
 
 
 def workers_are_done(observed: Observed) -> bool:
@@ -85,5 +88,9 @@ def clean_up(observed: Observed) -> Decision:
         # Keep finished workers for their logs, and also the failed servers of a failed training.
         case CleanPodPolicy.RUNNING:
             stays = ("Failed",) if state.result == "Failed" else ()
-            over = [p for p in observed.pods if p.runs or not (p.is_worker or p.phase in stays)]
-    return soonest(clear(observed, over), None if ttl is None else state.completion + ttl - observed.now)
+            is_late = observed.now > state.completion + RELEASE_SECONDS
+            over = [
+                p for p in observed.pods if p.runs or (p.waits and is_late) or not (p.is_worker or p.phase in stays)
+            ]
+    cleared = soonest(clear(observed, over), REQUEUE_SECONDS if any(p.waits for p in observed.pods) else None)
+    return soonest(cleared, None if ttl is None else state.completion + ttl - observed.now)

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from paceline_core.launch import Role
 from paceline_core.limits import Limit, words
-from paceline_operator.decisions import bad_nodes, slow_starts
+from paceline_operator.decisions import bad_nodes, in_place, slow_starts
 from paceline_operator.decisions.completion import clean_up, complete, workers_are_done
 from paceline_operator.decisions.decision import (
     REQUEUE_SECONDS,
@@ -29,6 +29,8 @@ def decide(observed: Observed) -> Decision:
     """Return the next state to persist, or the next actions to take."""
     state = observed.state
     policy = observed.spec.run_policy
+    if in_place.awaits_reports(observed):
+        return Decision(state, requeue_after=1.0)
     if state.result is not None:
         return clean_up(observed)
     has_ended = _has_ended(observed)
@@ -104,15 +106,20 @@ def _suspend(observed: Observed) -> Decision:
 
 
 def _restart(observed: Observed) -> Decision:
-    """Delete a failed attempt's pods, back off and start the next attempt, unless it completed despite the failure."""
+    """End a failed attempt, back off and start the next one, unless it completed despite the failure.
+
+    The next attempt starts only once no process of this one is left: each pod is either gone or waits without any.
+    """
     if workers_are_done(begun := observed.as_started) and begun.servers_ended:
         return complete(begun)
-    if observed.pods:
-        return clear(observed, observed.pods)
+    kept, others = in_place.split(observed, observed.pods, observed.state.attempt)
+    if others or not all(p.waits for p in kept):
+        return replace(clear(observed, others), stop=in_place.to_stop(observed, kept), requeue_after=REQUEUE_SECONDS)
     wait = observed.state.delays[TRAINING].left(observed.now)
     if wait > 0:
         return Decision(observed.state, requeue_after=wait)
-    return Decision(observed.state.next_attempt(observed.now, observed.spec.workers.replicas), requeue_after=0)
+    state = observed.state.next_attempt(observed.now, observed.spec.workers.replicas)
+    return Decision(replace(state, in_place_restarts=state.in_place_restarts + bool(kept)), requeue_after=0)
 
 
 def _scale(observed: Observed) -> Decision:
@@ -123,9 +130,11 @@ def _scale(observed: Observed) -> Decision:
 
 
 def _reconcile_pods(observed: Observed) -> Decision:
-    """Create missing pods, replace individually failed workers, and delete pods left from other attempts."""
+    """Create missing pods, replace individually failed workers, and restart or delete pods of other attempts."""
     obsolete = [p for p in observed.pods if p.attempt != observed.state.attempt or observed.state.has_failure_of(p)]
-    cleared = clear(observed, obsolete)
+    kept, others = in_place.split(observed, obsolete, observed.state.attempt - 1)
+    cleared = clear(observed, [*others, *(p for p in kept if not p.waits)])
+    restart = tuple(p for p in kept if p.waits)
     present = {(p.role, p.ordinal) for p in observed.pods} | {(Role.WORKER, i) for i in observed.state.ended}
     missing = [r for r in pods_of(observed.spec) if r not in present]
     formed = observed.state.formed or (not missing and not obsolete)
@@ -135,10 +144,10 @@ def _reconcile_pods(observed: Observed) -> Decision:
     create = tuple(r for r in missing if delays[r] <= 0)
     waits = [d for d in delays.values() if d > 0]
     waits_for = any(p.phase == "Pending" or p.terminating is not None for p in observed.pods)
-    late = create or observed.servers_ended or waits_for
+    late = create or restart or observed.servers_ended or waits_for
     if cleared.requeue_after is not None or late:
         waits.append(REQUEUE_SECONDS)
-    return replace(cleared, create=create, requeue_after=min(waits, default=None))
+    return replace(cleared, create=create, restart=restart, requeue_after=min(waits, default=None))
 
 
 def _delay(observed: Observed, replica: tuple[Role, int]) -> float:

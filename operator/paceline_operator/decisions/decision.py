@@ -44,6 +44,8 @@ class Observed:
     hold: Trouble | None = None  # Why its queue does not let the training run.
     hung: frozenset[int] = frozenset()  # Ranks that the training reports as the cause of a stall.
     slowest: int | None = None  # The rank that it reports as slow, for a cause that a machine can have.
+    linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
+    is_linking: bool = False  # For a few seconds: some entrypoints have yet to be asked about their processes.
 
     @property
     def scales(self) -> bool:
@@ -146,6 +148,8 @@ class Decision:
     create: tuple[tuple[Role, int], ...] = ()
     delete: tuple[Pod, ...] = ()
     kill: tuple[Pod, ...] = ()  # Force-deleted, because the node that should stop them is lost.
+    stop: tuple[tuple[Pod, float], ...] = ()  # Pods whose processes are to exit, each with its grace period.
+    restart: tuple[Pod, ...] = ()  # Pods of the previous attempt whose processes are to start for this one.
     remove: bool = False  # Delete the training itself.
     requeue_after: float | None = None
 

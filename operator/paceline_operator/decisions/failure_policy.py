@@ -11,7 +11,7 @@ from paceline_core import restart_policy
 from paceline_core.launch import Role
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
-from paceline_operator.decisions import bad_nodes, pod_failures, slow_starts
+from paceline_operator.decisions import bad_nodes, in_place, pod_failures, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, failed_on_its_own, finish, pods_of
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import TRAINING, Failure
@@ -57,7 +57,10 @@ def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, Failu
     """
     done = observed.done_workers
     trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
-    return [(p, c) for p in trained if (c := pod_failures.cause(p) or _unreachable(observed, p))]
+    causes = (
+        (p, pod_failures.cause(p) or _unreachable(observed, p) or in_place.timed_out(observed, p)) for p in trained
+    )
+    return [(p, cause) for p, cause in causes if cause]
 
 
 def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:

@@ -16,7 +16,7 @@ class NodeRecord:
 
     name: str
     strikes: int
-    uid: str  # The pod of the latest strike, so that a pod that hangs and then fails counts once.
+    uid: str  # The `run_id` of the latest strike, so that a pod that hangs and then fails counts once.
     message: str  # What happened to that pod.
 
     @property

@@ -6,8 +6,9 @@ A pod has ended when its main container has, even if sidecars still run.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, TypedDict
 
+from paceline_core.in_place import Action, Order
 from paceline_core.launch import Role
 from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_operator.decisions import termination_message
@@ -61,7 +62,7 @@ class Pod:
     ordinal: int
     attempt: int
     phase: str
-    created: float
+    created: float  # For a pod that has restarted in place, when that was ordered.
     ready: bool = False
     unreachable: bool = False  # The pod was ready, but its node has stopped reporting.
     lingers: bool = False  # The main container has ended, but others still run.
@@ -83,6 +84,17 @@ class Pod:
     taken_before: bool | None = None  # It was already terminating when it ended. None if both were seen at once.
     incarnation: int | None = None  # Incarnation of the pod's processes.
     failures: int = 0  # Consecutive failures of this replica's earlier pods.
+    version: str = field(default="", compare=False)  # The resource version.
+    has_sidecars: bool = False
+    order: Order | None = None  # The latest order to its entrypoint. None if it was not built to restart in place.
+    waits: bool = False  # Its processes have ended, as `phase` and `end` describe, but its entrypoint still runs.
+    halted: bool = False  # They ended because of an order to stop.
+    is_restarting: bool = False  # It is pending because its entrypoint has yet to start this attempt.
+
+    @property
+    def run_id(self) -> str:
+        """Return an ID of the pod's processes: its UID, with the attempt after the first. A pod can serve several."""
+        return f"{self.uid}/{self.attempt}" if self.attempt else self.uid
 
     @property
     def replica(self) -> str:
@@ -102,6 +114,8 @@ class Pod:
     @property
     def stopped(self) -> bool:
         """Return True if the pod is being deleted or disrupted, or ended because of that, even with a clean exit."""
+        if self.halted:
+            return True
         if self.terminating is None and self.disruption is None:
             return False
         if self.finished is None or self.taken is None:
@@ -114,6 +128,13 @@ class Pod:
     def succeeded(self) -> bool:
         """Return True if the pod's program succeeded without being terminated."""
         return self.phase == "Succeeded" and not self.stopped
+
+
+class Ends(TypedDict):
+    """The fields of a Pod that say when it ended."""
+
+    finished: float | None
+    noticed: float | None
 
 
 def seconds(text: str | None) -> float | None:
@@ -161,6 +182,8 @@ def pod(item: Object) -> Pod:
     disruption = _disruption(conditions.get("DisruptionTarget"), status)
     node = item.get("spec", {}).get("nodeName", "")
     is_gated = conditions.get("Ready", {}).get("reason") == GATED
+    order = _order(metadata)
+    restarted = order.time if order and order.action is Action.START else None
     return Pod(
         name=metadata["name"],
         uid=metadata["uid"],
@@ -168,7 +191,7 @@ def pod(item: Object) -> Pod:
         ordinal=int(metadata["labels"][labels.ORDINAL]),
         attempt=int(metadata["labels"][labels.ATTEMPT]),
         phase=phase,
-        created=seconds(metadata["creationTimestamp"]) or 0.0,
+        created=restarted or seconds(metadata["creationTimestamp"]) or 0.0,
         ready="Ready" in holding,
         unreachable="ContainersReady" in holding and "Ready" not in holding and not is_gated,
         lingers=phase in ENDED
@@ -177,7 +200,7 @@ def pod(item: Object) -> Pod:
         scheduled=scheduled_at,
         creating=main.get("state", {}).get("waiting", {}).get("reason") in STARTING,
         initializing=_running_init_container(status) if phase == "Pending" else "",
-        started=_started(scheduled_at, status, main),
+        started=restarted or _started(scheduled_at, status, main),
         node=node,
         is_on_avoided_node=bool(node)
         and node in metadata.get("annotations", {}).get(labels.AVOIDED_NODES, "").split(","),
@@ -192,7 +215,17 @@ def pod(item: Object) -> Pod:
         taken_before=ended.get("taken"),
         incarnation=_number(metadata, labels.INCARNATION),
         failures=_number(metadata, labels.FAILURES) or 0,
+        version=metadata.get("resourceVersion", ""),
+        has_sidecars=len(containers) > 1,
+        order=order,
     )
+
+
+def _order(metadata: Object) -> Order | None:
+    """Return the pod's latest order, without the variables, which no decision needs."""
+    text = metadata.get("annotations", {}).get(labels.ORDER)
+    order = Order.parse(text) if text else None
+    return order.model_copy(update={"variables": None}) if order and order.variables else order
 
 
 def _running_init_container(status: Object) -> str:
@@ -219,7 +252,7 @@ def _end_of_grace(item: Object) -> float | None:
     return deadline if deadline is None or seen is None else max(deadline, seen + (metadata.get(GRACE) or 0))
 
 
-def ends(finished: float | None, seen: float | None, watched: bool = True) -> dict[str, float | None]:
+def ends(finished: float | None, seen: float | None, watched: bool = True) -> Ends:
     """Return a pod's `finished` and `noticed` times, given its node's end time and when the end was first seen.
 
     `watched` means that the operator saw the pod running, rather than finding it long after it ended.

@@ -90,6 +90,7 @@ class PersistedState:
     suspended: bool = False
     workers: int | None = None  # Number of worker pods in this attempt.
     scalings: int = 0  # The number of times that the worker count changed between attempts.
+    in_place_restarts: int = 0  # The number of attempts that kept pods of the attempt before.
     restarts: int = 0  # Failures that count against backoffLimit.
     # role -> reason -> restarts, including those that do not count against backoffLimit
     restarts_by_reason: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
@@ -109,6 +110,11 @@ class PersistedState:
     def lost_pods(self) -> int:
         """Return the total number of pods that needed replacing, for any reason."""
         return sum(sum(counts.values()) for counts in self.restarts_by_reason.values())
+
+    @property
+    def generation_of_pods(self) -> int:
+        """Return how often all pods have been recreated."""
+        return self.attempt - self.in_place_restarts
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> "PersistedState":
@@ -133,6 +139,7 @@ class PersistedState:
             suspended=status.get("phase") == "Suspended",
             workers=status.get("attemptWorkers"),
             scalings=status.get("scalings", 0),
+            in_place_restarts=status.get("inPlaceRestarts", 0),
             restarts=status.get("restarts", 0),
             restarts_by_reason=status.get("restartsByReason", {}),
             failures=tuple(Failure.from_json(f) for f in status.get("failures", ())),
@@ -172,6 +179,7 @@ class PersistedState:
             "completionTime": self.completion,
         }
         optional = {
+            "inPlaceRestarts": self.in_place_restarts,
             "startRetry": self.start_retry,
             "slowStarts": self.slow_starts,
             "nodes": [record.to_json() for record in self.nodes],
@@ -224,11 +232,11 @@ class PersistedState:
         return replace(self, restarts_by_reason={**self.restarts_by_reason, role: counts})
 
     def has_failure_of(self, pod: Pod) -> bool:
-        """Return True if this pod's failure is recorded."""
+        """Return True if this pod's failure is recorded. One from before it restarted in place does not count."""
         of_replica = self.delays.get(pod.replica)
         if of_replica is not None and pod.attempt == self.attempt and (pod.incarnation or 0) <= of_replica.incarnation:
             return True
-        return any(f.uid == pod.uid for f in self.failures)
+        return any(f.uid == pod.uid and f.attempt == pod.attempt for f in self.failures)
 
     @property
     def broken(self) -> Failure | None:

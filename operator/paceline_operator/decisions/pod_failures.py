@@ -13,6 +13,7 @@ SHOWN = 1500  # characters of a traceback or message in a condition
 STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
 HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the worker that it killed.
 SLOW_START = "SlowStart"
+RESTART_TIMED_OUT = "RestartTimedOut"
 STRAGGLER_REPLACED = "StragglerReplaced"
 PYTHON_FAILED = (1, 2)  # Exit codes after an exception, and for a missing script.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
@@ -31,7 +32,7 @@ KINDS = {
     STRAGGLER_REPLACED: "straggler",
     **dict.fromkeys(("NodeLost", "WorkerLost", "NodeShutdown", "Shutdown", "Terminated"), "node"),
     **dict.fromkeys(("NodeRefused", "Unschedulable", "SchedulingGated", "SchedulerError", "PodRefused"), "node"),
-    SLOW_START: "node",
+    **dict.fromkeys((SLOW_START, RESTART_TIMED_OUT), "node"),
     **dict.fromkeys(("ErrImagePull", "ImagePullBackOff", "RegistryUnavailable", "InvalidImageName"), "image"),
 }
 

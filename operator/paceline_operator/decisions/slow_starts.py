@@ -54,6 +54,8 @@ def is_excused(behind: FailureCause) -> bool:
 
 def activity(pod: Pod) -> str:
     """Describe what a pending pod is waiting for."""
+    if pod.is_restarting:
+        return "its processes are restarting"
     if pod.initializing:
         return f"its init container {pod.initializing} is running"
     return "it has no node yet" if pod.scheduled is None else "its node is pulling images or mounting volumes"

@@ -143,6 +143,7 @@ def _persisted_state() -> dict[str, Schema]:
         "attemptTime": _time("When this attempt started."),
         "completionTime": _time("When the training finished."),
         "attempt": _of("integer", "Number of times that the whole training has restarted."),
+        "inPlaceRestarts": _of("integer", "Number of those restarts that kept pods and restarted their processes."),
         "attemptWorkers": _of("integer", "Number of worker pods that this attempt started with."),
         "scalings": _of("integer", "Number of restarts caused by a change in the worker count."),
         "trained": _of("boolean", "Whether all workers of an earlier attempt had joined."),
@@ -169,7 +170,7 @@ def _cluster_trouble() -> dict[str, Schema]:
         name=_of("string", "The node's name."),
         strikes=_of("integer", "Pods that failed or stalled on it. A quarantine or a lasting straggler counts twice."),
         avoided=_of("boolean", "Whether new pods avoid it."),
-        uid=_of("string", "The pod of the latest strike."),
+        uid=_of("string", "The pod of the latest strike, and its attempt after the first."),
         message=_of("string", "What happened to that pod."),
     )
     return {

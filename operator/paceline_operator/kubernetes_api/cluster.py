@@ -171,6 +171,13 @@ class Cluster:
         """
         return await self._create("/api/v1", "pods", pod, {"fieldValidation": "Strict"}, partial_objects.one)
 
+    async def patch_pod(self, namespace: str, name: str, version: str, metadata: Object) -> Object:
+        """Change a pod's labels and annotations, and return it. Raises Conflict unless it still has this version."""
+        path = f"/api/v1/namespaces/{namespace}/pods/{name}"
+        body = {"metadata": {**metadata, "resourceVersion": version}}
+        async with self._writes.turn(namespace):
+            return await self._replace(path, body, {"fieldManager": labels.MANAGER}, "PATCH", partial_objects.one)
+
     async def delete_pod(self, namespace: str, name: str, uid: str, at_once: bool = False) -> Object | None:
         """Delete the pod with this UID. Return its current state, or None if it was already gone."""
         options = {"preconditions": {"uid": uid}} | ({"gracePeriodSeconds": 0} if at_once else {})
@@ -248,9 +255,11 @@ class Cluster:
                     raise Conflict from error
                 raise ObjectRefused.from_error(error, body["kind"]) from error
 
-    async def _replace(self, path: str, body: Object, query: Mapping[str, str] = NO_QUERY) -> Object:
+    async def _replace(
+        self, path: str, body: Object, query: Mapping[str, str] = NO_QUERY, method: str = "PUT", read: Read = json.loads
+    ) -> Object:
         try:
-            return await self._http.call("PUT", path, query, body)
+            return await self._http.call(method, path, query, body, read)
         except CallFailed as error:
             if error.code in (CONFLICT, NOT_FOUND):
                 raise Conflict from error

@@ -21,6 +21,7 @@ from paceline_operator.observability.metrics import Metrics
 
 Object = dict[str, Any]
 JSON = "application/json"
+MERGE_PATCH = "application/merge-patch+json"
 NO_QUERY: Mapping[str, str] = MappingProxyType({})
 PAGE_BYTES = 4 << 20  # Limit for a page of several objects. A pod is about 10 kB, but can be 1,000 times that.
 WATCH_SECONDS = 300  # A watch is reopened after this long.
@@ -52,7 +53,10 @@ class HttpClient:
         read: Read = json.loads,
     ) -> Object:
         """Make one call, retrying it if the API server sends Retry-After."""
-        return _object(await self._answer(method, *await self._request(method, path, query), body), read)
+        url, headers = await self._request(method, path, query)
+        if method == "PATCH":
+            headers["Content-Type"] = MERGE_PATCH
+        return _object(await self._answer(method, url, headers, body), read)
 
     async def pages(
         self, path: str, query: Mapping[str, str], most: int, accept: str = JSON, read: Read = partial_objects.page

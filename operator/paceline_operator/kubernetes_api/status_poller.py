@@ -37,9 +37,9 @@ log = logging.getLogger("paceline.operator")
 
 @dataclass(frozen=True)
 class _Target:
-    """A pod to poll, and how many workers it may report. The UID is kept because an IP address can be reused."""
+    """A pod to poll, and how many workers it may report. The ID is kept because an IP address can be reused."""
 
-    uid: str
+    run_id: str
     ip: str
     workers: int
 
@@ -62,7 +62,7 @@ class StatusPoller:
         if server is None or server.ip is None:
             self.forget(key)
             return None
-        target = _Target(server.uid, server.ip, workers)
+        target = _Target(server.run_id, server.ip, workers)
         if self._followed.get(key) != target:
             self._known.pop(key, None)
             self._wrong.pop(key, None)

@@ -16,6 +16,7 @@ TRAINING, ROLE, ORDINAL, ATTEMPT = (f"{GROUP}/{name}" for name in ("training", "
 INCARNATION = f"{GROUP}/incarnation"
 FAILURES = f"{GROUP}/failures"  # Consecutive failures of the replica's earlier pods.
 AVOIDED_NODES = f"{GROUP}/avoided-nodes"  # The nodes that the pod was asked to avoid, separated by commas.
+ORDER = f"{GROUP}/order"  # The latest order to the entrypoint of a pod that can restart in place.
 SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count when its certificates were issued.
 SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.

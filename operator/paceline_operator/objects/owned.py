@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from paceline_core.spec import Transport
 from paceline_operator.objects import credentials, labels
-from paceline_operator.objects.pods import METRICS_PORT, WIRE_PORT, Object, Subject
+from paceline_operator.objects.pods import LINK_PORT, METRICS_PORT, WIRE_PORT, Object, Subject
 
 
 def service(subject: Subject) -> Object:
@@ -44,7 +44,7 @@ def secret(subject: Subject, issued: Mapping[str, Mapping[str, bytes]]) -> Objec
 
 
 def network_policy(subject: Subject, operator_namespace: str, metrics_from: Sequence[Object]) -> Object:
-    """Return a NetworkPolicy that admits the training's own pods, plus the operator and `metrics_from` for metrics."""
+    """Return a NetworkPolicy that admits the training's own pods, the operator, and `metrics_from` for metrics."""
     own = {"podSelector": {"matchLabels": {labels.TRAINING: subject.name}}}
     operator = {
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": operator_namespace}},
@@ -59,7 +59,12 @@ def network_policy(subject: Subject, operator_namespace: str, metrics_from: Sequ
         "spec": {
             "podSelector": {"matchLabels": {labels.TRAINING: subject.name}},
             "policyTypes": ["Ingress"],
-            "ingress": [{"from": [own]}, {"from": [operator, *metrics_from], "ports": ports}, *_from_nodes(subject)],
+            "ingress": [
+                {"from": [own]},
+                {"from": [operator, *metrics_from], "ports": ports},
+                {"from": [operator], "ports": [{"protocol": "TCP", "port": LINK_PORT}]},
+                *_from_nodes(subject),
+            ],
         },
     }
 

@@ -1,14 +1,18 @@
 """Build a training's pods as plain dicts. Pure: no builder modifies its input."""
 
 import hashlib
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline_core import command_variables, devices, metric_series, results_policy, validation
+from paceline_core import in_place as contract
+from paceline_core.in_place import Action, Order
 from paceline_core.launch import NEWEST, PREFIX, Launch, Role
 from paceline_core.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.run_policy import RestartStrategy
 from paceline_core.spec import Level, TrainingSpec, Transport
 from paceline_operator.decisions.decision import servers_of
 from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity
@@ -16,11 +20,14 @@ from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, ServerResourc
 
 Object = dict[str, Any]
 WIRE_PORT = 7070
+LINK_PORT = 7071
 METRICS_PORT = 9090
 EVERYWHERE = "[::]"  # All IPv4 and IPv6 addresses.
 TLS_FOLDER = "/var/run/paceline/tls"
+ORDERS_FOLDER = "/var/run/paceline/orders"
 SHARED_MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - private to the pod
 TLS_VOLUME = "paceline-tls"
+ORDERS_VOLUME = "paceline-orders"
 SHARED_MEMORY_VOLUME = "paceline-shm"
 RESULTS_VOLUME = "paceline-results"
 EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}}
@@ -32,6 +39,10 @@ SCRAPE_ANNOTATIONS = {"prometheus.io/scrape": "true", "prometheus.io/port": str(
 ENTRYPOINT = ["python", "-P", "-m", "paceline.entrypoint"]
 SERVER = ["python", "-P", "-m", "paceline.server"]
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+# The kubelet rewrites these files as soon as the pod changes.
+ORDER_FILES = {contract.ORDER_FILE: f"metadata.annotations['{labels.ORDER}']", contract.ID_FILE: "metadata.uid"}
+# The kubelet evaluates a container's references to these only once, so they would be stale after a restart in place.
+OF_ONE_ATTEMPT = (labels.ATTEMPT, labels.INCARNATION, *(f"$({name})" for name in contract.VARIABLES))
 
 
 @dataclass(frozen=True)
@@ -104,7 +115,9 @@ class PodBuilder:
             needs_dry_runs=needs_dry_runs,
         )
         self._launch = launch
-        self._main = _confined(_container(subject, container, launch, bool(template["spec"].get("hostIPC"))))
+        self._takes_orders = _takes_orders(subject.spec, template["spec"])
+        has_host_ipc = bool(template["spec"].get("hostIPC"))
+        self._main = _confined(_container(subject, container, launch, has_host_ipc, self._takes_orders))
         self._spec = _pod_spec(subject, template["spec"], self._main)
         own = len(self._main["env"]) - len(container.get("env", ()))  # The template's variables come last and are kept.
         self._env_index = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
@@ -119,6 +132,8 @@ class PodBuilder:
             if variable in self._env_index:
                 main["env"][self._env_index[variable]] = {"name": variable, "value": value}
         own = {labels.INCARNATION: str(incarnation)} | ({labels.FAILURES: str(failures)} if failures else {})
+        if self._takes_orders:
+            own[labels.ORDER] = Order(action=Action.START, attempt=self._attempt).to_text()
         scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(subject.spec, role) else ({}, {})
         names = labels.of_pod(subject.name, role, ordinal, self._attempt)
         return {
@@ -133,10 +148,39 @@ class PodBuilder:
             "spec": {
                 **self._spec,
                 "containers": [main if c is self._main else c for c in self._spec["containers"]],
-                "volumes": [*self._spec["volumes"], *_certificate_volume(subject, role, ordinal)],
+                "volumes": [
+                    *self._spec["volumes"],
+                    *_certificate_volume(subject, role, ordinal),
+                    *([_orders_volume()] if self._takes_orders else []),
+                ],
                 "hostname": name,
             },
         }
+
+    def restart_order(self, ordinal: int, incarnation: int, now: float) -> Object:
+        """Return the change to the metadata of a pod of the previous attempt that makes it a pod of this one."""
+        environment = self._launch.to_environment() | self._launch.of_replica(ordinal, incarnation)
+        variables = {name: environment[name] for name in contract.VARIABLES if name in environment}
+        order = Order(action=Action.START, attempt=self._attempt, time=now, variables=variables)
+        annotations = {labels.ORDER: order.to_text(), labels.INCARNATION: str(incarnation), labels.FAILURES: None}
+        return {"labels": {labels.ATTEMPT: str(self._attempt)}, "annotations": annotations}
+
+
+def stop_order(attempt: int, grace: float, now: float) -> Object:
+    """Return the change to a pod's metadata that stops its processes, which have `grace` seconds to exit."""
+    return {"annotations": {labels.ORDER: Order(action=Action.STOP, attempt=attempt, time=now, grace=grace).to_text()}}
+
+
+def _takes_orders(spec: TrainingSpec, template_spec: Mapping[str, Any]) -> bool:
+    """Return True if pods with this spec can restart in place."""
+    text = json.dumps(template_spec)
+    is_tied = any(name in text for name in OF_ONE_ATTEMPT) or f'"{ORDERS_VOLUME}"' in text
+    return spec.run_policy.restart_strategy is RestartStrategy.IN_PLACE and not is_tied
+
+
+def _orders_volume() -> Object:
+    items = [{"path": path, "fieldRef": {"fieldPath": field}} for path, field in ORDER_FILES.items()]
+    return {"name": ORDERS_VOLUME, "downwardAPI": {"items": items}}
 
 
 def problems(subject: Subject) -> list[str]:
@@ -214,7 +258,9 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
     )
 
 
-def _container(subject: Subject, container: Mapping[str, Any], launch: Launch, has_host_ipc: bool) -> Object:
+def _container(
+    subject: Subject, container: Mapping[str, Any], launch: Launch, has_host_ipc: bool, takes_orders: bool
+) -> Object:
     """Return the trainer or server container: the template's, with Paceline's entrypoint and environment added."""
     command = list(container.get("command", ())) if launch.role is Role.WORKER else SERVER
     environment = {
@@ -225,6 +271,10 @@ def _container(subject: Subject, container: Mapping[str, Any], launch: Launch, h
         del environment["OMP_NUM_THREADS"]  # A server then uses all of the CPUs that it may.
     if launch.role is Role.WORKER:
         environment |= command_variables.templates([*command, *container.get("args", ())])
+    has_shared_memory = _needs_shared_memory(container, has_host_ipc)
+    if takes_orders:
+        environment |= {contract.FOLDER: ORDERS_FOLDER, contract.ADDRESS: f"{EVERYWHERE}:{LINK_PORT}"}
+        environment |= {contract.SHARED_MEMORY: SHARED_MEMORY_FOLDER} if has_shared_memory else {}
     own = {e["name"] for e in container.get("env", ())}
     out = {
         **container,
@@ -243,8 +293,10 @@ def _container(subject: Subject, container: Mapping[str, Any], launch: Launch, h
         mounts.append({"name": TLS_VOLUME, "mountPath": TLS_FOLDER, "readOnly": True})
     if launch.results:
         mounts.append({"name": RESULTS_VOLUME, "mountPath": results_policy.SCRATCH})
-    if _needs_shared_memory(container, has_host_ipc):
+    if has_shared_memory:
         mounts.append({"name": SHARED_MEMORY_VOLUME, "mountPath": SHARED_MEMORY_FOLDER})
+    if takes_orders:
+        mounts.append({"name": ORDERS_VOLUME, "mountPath": ORDERS_FOLDER, "readOnly": True})
     if mounts:
         out["volumeMounts"] = mounts
     return out

@@ -1,6 +1,7 @@
 """Create and delete the PodGroups of trainings with `spec.gang`.
 
-Each attempt has a PodGroup of its own, so a group's size never changes and a scheduler sees each restart as new.
+Whenever all pods are recreated they get a new PodGroup, so a group's size never changes and a scheduler sees them as
+new. A restart in place keeps the group, because a pod cannot move to another.
 """
 
 from collections import Counter
@@ -31,12 +32,12 @@ class PodGroups:
         if gang is None:
             return []
         scheduler = SCHEDULERS[gang.scheduler]
-        attempt = observed.state.attempt
+        generation = observed.state.generation_of_pods
         workers = subject.raw["workers"]["template"]
         counts = Counter(role for role, _ in pods_of(observed.as_started.spec))
         pod_sets = [(pod_templates.of_role(subject.spec, subject.raw, role)["spec"], n) for role, n in counts.items()]
         group = Group(
-            name=_name(subject, attempt),
+            name=_name(subject, generation),
             size=counts.total(),
             queue=gang.queue,
             priority_class=workers["spec"].get("priorityClassName"),
@@ -44,8 +45,8 @@ class PodGroups:
             labels=workers.get("metadata", {}).get("labels", {}),
             requests=quantity.total_requests(pod_sets),
         )
-        if attempt:
-            await self._delete(subject, scheduler, attempt - 1)
+        if generation:
+            await self._delete(subject, scheduler, generation - 1)
         if not await self._create(subject, scheduler, group):
             raise ObjectRefused(
                 UNAVAILABLE,
@@ -59,7 +60,7 @@ class PodGroups:
         state = observed.state
         has_stopped = state.suspended or state.result is not None
         if subject.spec.gang and has_stopped and state.start is not None and not any(p.runs for p in observed.pods):
-            await self._delete(subject, SCHEDULERS[subject.spec.gang.scheduler], state.attempt)
+            await self._delete(subject, SCHEDULERS[subject.spec.gang.scheduler], state.generation_of_pods)
 
     def forget(self, key: Key) -> None:
         """Drop the state kept for a deleted training."""
@@ -80,9 +81,9 @@ class PodGroups:
                     ) from error
         return False
 
-    async def _delete(self, subject: Subject, scheduler: Scheduler, attempt: int) -> None:
+    async def _delete(self, subject: Subject, scheduler: Scheduler, generation: int) -> None:
         key = Key(subject.namespace, subject.name)
-        name = _name(subject, attempt)
+        name = _name(subject, generation)
         if self._deleted.get(key) == name:
             return
         try:
@@ -93,6 +94,6 @@ class PodGroups:
         self._deleted[key] = name
 
 
-def _name(subject: Subject, attempt: int) -> str:
-    """Return a name that is unique to the attempt and, as a label's value must be, at most 63 characters long."""
-    return f"{subject.name}-{pods.training_id(subject.uid, attempt)[:8]}"
+def _name(subject: Subject, generation: int) -> str:
+    """Return a name that is unique to the generation and, as a label's value must be, at most 63 characters long."""
+    return f"{subject.name}-{pods.training_id(subject.uid, generation)[:8]}"

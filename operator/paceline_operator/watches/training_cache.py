@@ -92,7 +92,7 @@ class TrainingCache:
             pods.pop(_uid(pod), None)
         else:
             pods[_uid(pod)] = entry
-            if before is not None and _slot(before) != _slot(entry):
+            if before is not None and _slot(before) != _slot(entry) and not _has_restarted(before, entry):
                 self.record_pod_edit(key, before)
         self._drop_empty(key)
 
@@ -182,6 +182,12 @@ def _slot(pod: Object) -> list[object]:
     pod_labels = pod["metadata"].get("labels", {})
     names = (labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT)
     return [*map(pod_labels.get, names), pod["pod"] and pod["pod"].incarnation]
+
+
+def _has_restarted(before: Object, after: Object) -> bool:
+    """Return True if an order has moved the pod to the next attempt, which is the operator's own edit."""
+    old, new = before["pod"], after["pod"]
+    return bool(old and new and new.order and new.order.attempt == new.attempt == old.attempt + 1)
 
 
 def _at(item: Object, version: int) -> Object:

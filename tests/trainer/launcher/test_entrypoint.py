@@ -90,7 +90,7 @@ def test_signal_during_process_start_is_forwarded(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(subprocess, "Popen", begin)
     try:
-        assert supervisor._run(["sleep", "60"], [{}]) == 128 + signal.SIGTERM
+        assert supervisor.Supervisor(["sleep", "60"], [{}]).run() == 128 + signal.SIGTERM
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

@@ -36,7 +36,7 @@ class PodResults:
     def __init__(self, launch: Launch, location: str, folder: Path | None) -> None:
         self._launch = launch
         self._location = location
-        self._is_held = not results_policy.is_stored(location)
+        self.is_held = not results_policy.is_stored(location)  # They stay in the pod until the client fetches them.
         self._folder = folder
         self._before = {source: _version(source[2]) for source in (*self._weights(), *self._files())}
 
@@ -44,10 +44,10 @@ class PodResults:
         """Save the results, and return the pod's exit code."""
         launch = self._launch
         if was_terminated and launch.role is Role.WORKER:  # Some scripts exit with 0 when they are interrupted.
-            return 0 if self._is_held else 128 + signal.SIGTERM
+            return 0 if self.is_held else 128 + signal.SIGTERM
         try:
             sources = self._fitting(self._written())
-            if self._is_held and not sources:
+            if self.is_held and not sources:
                 return 0
             size = sum(source.stat().st_size for _, _, source in sources)
             if sources:  # The script's last line may be unfinished.
@@ -66,7 +66,7 @@ class PodResults:
     def hold(self, is_terminating: Callable[[], bool]) -> None:
         """Without storage, wait until the client removes the index. It touches that file to extend the wait."""
         index = Path(self._location, result_files.index_name(self._launch.name))
-        if not (self._is_held and index.exists()):
+        if not (self.is_held and index.exists()):
             return
         _say(WAITING)
         with suppress(FileNotFoundError):
@@ -113,7 +113,7 @@ class PodResults:
 
     def _fitting(self, sources: list[Source]) -> list[Source]:
         """Return the files that fit the limit without storage: the script's before the weights, newest first."""
-        if not self._is_held:
+        if not self.is_held:
             return sources
         room = results_policy.HELD_BYTES
         kept = []

@@ -1,8 +1,8 @@
 """Run a replica's processes in its pod, as PID 1.
 
 The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
-the code of the first process that fails. It kills a process that stays stopped if the training can recover from that.
-With local steps, the processes form one learner: if one is lost, the others have nothing to save and are killed.
+the code of the first process that fails. If the pod restarts in place, it reports that failure to the operator instead,
+and starts the processes again for the next attempt.
 With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
 `spec.results`, it saves their results once they have succeeded.
 """
@@ -12,24 +12,21 @@ import json
 import os
 import resource
 import signal
-import subprocess
 import sys
-import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import startup
-from paceline.launcher import submitted_code
+from paceline.launcher import leftovers, operator_link, submitted_code
 from paceline.launcher.pod_output import PodOutput
-from paceline.launcher.stopped_processes import POLL_SECONDS, StoppedProcesses, command_pid
-from paceline.telemetry import failure
-from paceline_core import command_variables
-from paceline_core.errors import LaunchError, ProcessStopped
-from paceline_core.launch import PREFIX, SUPERVISOR, Launch, local_environments
-from paceline_core.spec import TrainingSpec
-from paceline_core.timeouts import Timeouts
+from paceline.launcher.pod_processes import PodProcesses
+from paceline.telemetry.failure import KEPT_BYTES
+from paceline_core import in_place
+from paceline_core.errors import LaunchError
+from paceline_core.in_place import Exit
+from paceline_core.launch import PREFIX, Launch, Role, local_environments
 
 if TYPE_CHECKING:
     from paceline.launcher.pod_report import PodReport
@@ -40,6 +37,8 @@ PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 # These are the exit codes that a shell uses.
 NOT_FOUND = 127
 NOT_RUNNABLE = 126
+TERMINATED = 128 + signal.SIGTERM
+QUOTED_OUTPUT = 2048  # Characters that stand in for a missing termination message, as with the kubelet.
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -60,7 +59,7 @@ def main(arguments: Sequence[str]) -> int:
             file=sys.stderr,
         )
     _raise_locked_memory_limit()
-    return _run(command, environments)
+    return Supervisor(command, environments).run()
 
 
 def _raise_locked_memory_limit() -> None:
@@ -70,56 +69,93 @@ def _raise_locked_memory_limit() -> None:
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
 
 
-def _run(command: list[str], environments: Sequence[Mapping[str, str]]) -> int:
-    children: dict[int, subprocess.Popen[bytes]] = {}
-    awaited = set[int]()
-    received: list[int] = []
-    _adopt_orphans()
-    output = PodOutput()
-    report = _report(os.environ, output)
-    results = _results(os.environ)
-    inherited = startup.environment(submitted_code.activated(os.environ)) | (report.variables if report else {})
-    pipe = subprocess.PIPE if (report or results) and not os.isatty(1) else None  # A script with a terminal keeps it.
+class Supervisor:
+    """The first process of one pod. `environments` holds the variables that each of its processes adds."""
 
-    def forward(number: int, _: object) -> None:
-        received.append(number)
-        # A signaled shell exits without waiting for its children.
-        awaited.update(inner_pid for pid in list(children) if (inner_pid := command_pid(pid)) != pid)
-        _send_signal([*children, *awaited], number)
+    def __init__(self, command: Sequence[str], environments: Sequence[Mapping[str, str]]) -> None:
+        self._command = command
+        self._environments = environments
+        self._environment = dict(os.environ)  # That of the current attempt.
+        self._link = operator_link.of_pod(self._environment)
+        self._results = _results(self._environment)
+        self._shared_memory = leftovers.SharedMemory(self._environment.get(in_place.SHARED_MEMORY))
+        self._oom_kills = leftovers.oom_kills()
+        self._processes = PodProcesses(self._environment)
+        self._is_terminating = False
 
-    for number in FORWARDED:
-        signal.signal(number, forward)
-    try:
-        for environment in environments:
-            variables = {**inherited, **environment, SUPERVISOR: str(os.getpid())}
-            words = command_variables.for_process(command, variables)
-            child = subprocess.Popen(words, env=variables, stdout=pipe, stderr=pipe)
-            children[child.pid] = child
-            if report or results:
-                output.capture(
-                    f"{variables[PREFIX + 'ROLE']}-{variables[PREFIX + 'ORDINAL']}", child.stdout, child.stderr
-                )
-            for early in tuple(received):  # Forward the signals that arrived while the child was starting.
-                _send_signal([child.pid], early)
-    except OSError as error:
-        print(f"cannot run {command[0]}: {error.strerror}", file=sys.stderr)
-        forward(signal.SIGTERM, None)
-        return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
-    _watch_for_stopped(children)
-    if report:
-        report.start()
-    try:
-        code = _wait(children, awaited)
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-    output.drain()
-    if results and code == 0:
-        code = results.save(was_terminated=signal.SIGTERM in received)
-    if report:
-        report.close(code, terminated=signal.SIGTERM in received)
-    if results:
-        results.hold(lambda: signal.SIGTERM in received)
-    return code
+    def run(self) -> int:
+        """Run attempts until the pod's last one has ended, and return the exit code."""
+        _adopt_orphans()
+        for number in FORWARDED:
+            signal.signal(number, self._forward)
+        while True:
+            ended, is_kept = self._run_attempt()
+            if not (is_kept and self._await_restart(ended)):
+                break
+        if self._link:
+            self._link.close()
+        if self._results and not ended.was_ordered:
+            self._results.hold(lambda: self._is_terminating)
+        # Some scripts exit with 0 when they are interrupted, and the pod must not look as if it had succeeded.
+        is_interrupted = ended.was_ordered and self._environment.get(PREFIX + "ROLE") == Role.WORKER
+        return ended.code or (TERMINATED if is_interrupted else 0)
+
+    def _forward(self, number: int, _: object) -> None:
+        self._is_terminating = self._is_terminating or number == signal.SIGTERM
+        self._processes.forward(number)
+
+    def _run_attempt(self) -> tuple[Exit, bool]:
+        """Run the processes. Return how they ended, and whether the pod is fit for another attempt."""
+        processes = self._processes
+        output = PodOutput()
+        report = _report(self._environment, output)
+        inherited = startup.environment(submitted_code.activated(self._environment))
+        inherited |= report.variables if report else {}
+        captured = output if report or self._results or self._link else None
+        try:
+            for own in self._environments:
+                processes.start(self._command, {**inherited, **own}, captured)
+        except OSError as error:
+            print(f"cannot run {self._command[0]}: {error.strerror}", file=sys.stderr)
+            processes.forward(signal.SIGTERM)
+            return Exit(code=NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE), False
+        if report:
+            report.start()
+        code = processes.wait(self._link.grace_to_stop if self._link else lambda: None)
+        output.drain()
+        was_terminated = self._is_terminating or processes.was_ordered
+        is_kept = (code != 0 or processes.was_ordered) and self._can_stay() and leftovers.end_descendants()
+        if self._results and code == 0 and not (is_kept and self._results.is_held):
+            code = self._results.save(was_terminated)
+        if report:
+            report.close(code, terminated=was_terminated)
+        quoted = output.tails().get(processes.failed, "")[-QUOTED_OUTPUT:]
+        message = (self._termination_message() or quoted) if is_kept else ""
+        return Exit(code=code, message=message, was_ordered=processes.was_ordered), is_kept
+
+    def _can_stay(self) -> bool:
+        """Return True if a restart may follow. Only a container that exits is reported as out of memory."""
+        is_healthy = not self._is_terminating and leftovers.oom_kills() == self._oom_kills
+        return is_healthy and self._link is not None and self._link.may_restart()
+
+    def _termination_message(self) -> str:
+        with suppress(KeyError, OSError):
+            return Path(self._environment[PREFIX + "TERMINATION_LOG"]).read_text(errors="replace")[-KEPT_BYTES:]
+        return ""
+
+    def _await_restart(self, ended: Exit) -> bool:
+        """Wait for the order to start the next attempt, and prepare for it. Return False if none comes."""
+        order = self._link.await_restart(ended, lambda: self._is_terminating) if self._link else None
+        if order is None:
+            return False
+        with suppress(KeyError, OSError):
+            os.truncate(self._environment[PREFIX + "TERMINATION_LOG"], 0)
+        self._shared_memory.clear()
+        self._environment = order.applied_to(self._environment)
+        self._processes = PodProcesses(self._environment)
+        # The script's last line may be unfinished.
+        print(f"\npaceline: restart {order.attempt} begins in this pod", file=sys.stderr, flush=True)
+        return not self._is_terminating
 
 
 def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | None":
@@ -140,75 +176,7 @@ def _results(environment: Mapping[str, str]) -> "PodResults | None":
     return pod_results.of_pod(launch)
 
 
-def _watch_for_stopped(children: Mapping[int, "subprocess.Popen[bytes]"]) -> None:
-    """Start a timer that interrupts `_wait` to kill or report processes that stay stopped."""
-    stopped = StoppedProcesses(Timeouts.from_environment(os.environ).stopped)
-    reported = set[int]()
-    can_recover = _can_recover(os.environ)
-
-    def look(*_: object) -> None:
-        for pid in stopped.overdue(list(children), time.monotonic()).values():
-            if can_recover:
-                _send_signal([pid], signal.SIGKILL)
-                error = ProcessStopped(f"process {pid} was stopped (SIGSTOP) for {stopped.seconds:g} s and was killed")
-                failure.write(error, os.environ.get(PREFIX + "TERMINATION_LOG"))
-            elif pid not in reported:
-                reported.add(pid)
-                print(f"process {pid} is stopped: training is blocked until it receives SIGCONT", file=sys.stderr)
-
-    signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, POLL_SECONDS, POLL_SECONDS)
-
-
-def _can_recover(environment: Mapping[str, str]) -> bool:
-    """Return True if the training can continue, or resume from a checkpoint, after losing this replica."""
-    spec = json.loads(environment.get(PREFIX + "SPEC", "{}"))
-    is_replaced = environment.get(PREFIX + "ROLE") == "worker" and environment.get(PREFIX + "REPLACED") == "1"
-    is_restarted = (
-        environment.get(PREFIX + "ROLE") == "coordinator" and spec.get("runPolicy", {}).get("backoffLimit") != 0
-    )
-    return spec.get("checkpoint") is not None or is_replaced or is_restarted
-
-
-def _is_learner(environment: Mapping[str, str]) -> bool:
-    """Return True if the servers see this replica's processes as a single worker."""
-    spec = environment.get(PREFIX + "SPEC")
-    return spec is not None and TrainingSpec.model_validate_json(spec).knobs.learner > 1
-
-
 def _adopt_orphans() -> None:
     """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
     with suppress(OSError, AttributeError):  # Only Linux has prctl.
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
-def _wait(children: dict[int, subprocess.Popen[bytes]], awaited: set[int]) -> int:
-    """Wait for all children. If one fails, terminate the others and return its exit code.
-
-    `awaited` holds the signaled children of shells. They are waited for too, because they may be saving a checkpoint.
-    """
-    first = 0
-    while children or any(Path(f"/proc/{pid}").exists() for pid in awaited):
-        try:
-            pid, status = os.wait()
-        except ChildProcessError:
-            break  # Another process adopts the orphans on this system.
-        awaited.discard(pid)
-        child = children.pop(pid, None)
-        if child is None:
-            continue  # This was an adopted orphan.
-        code = os.waitstatus_to_exitcode(status)
-        child.returncode = code
-        code = 128 - code if code < 0 else code
-        if code and not first:
-            first = code
-            if children:
-                _send_signal(children, signal.SIGKILL if _is_learner(os.environ) else signal.SIGTERM)
-    return first
-
-
-def _send_signal(children: Iterable[int], number: int) -> None:
-    """Send a signal to the processes. Popen.send_signal is avoided because it may reap a child before `_wait` does."""
-    for pid in list(children):
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)

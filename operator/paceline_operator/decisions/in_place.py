@@ -1,0 +1,147 @@
+"""Restart in place: which pods a full restart keeps, and how long their processes get to exit. Pure.
+
+A kept pod passes through these stages. Each shows in the pod's order or in its entrypoint's report, so an operator that
+has just started can continue from any of them.
+
+1. Its processes fail, or are ordered to stop. The entrypoint kills what is left of them, reports their end, and waits.
+   All other decisions see a pod that has ended.
+2. Once every pod waits or is gone, the next attempt is recorded.
+3. One write orders the pod to start that attempt, and changes its attempt label. It is pending until it reports that.
+
+A pod that drops out at any stage is deleted and created again.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from paceline_core.in_place import Action, Report
+from paceline_core.launch import Role
+from paceline_core.restart_policy import QUARANTINED
+from paceline_core.run_policy import RestartStrategy
+from paceline_core.spec import TrainingSpec
+from paceline_core.timeouts import Timeouts
+from paceline_operator.decisions import bad_nodes, pod_failures, termination_message
+from paceline_operator.decisions.decision import Observed
+from paceline_operator.decisions.observe import End, Pod
+from paceline_operator.decisions.persisted_state import TRAINING
+from paceline_operator.decisions.pod_failures import RESTART_TIMED_OUT, FailureCause
+
+ORDER_SECONDS = 30.0  # How long a pod may take to carry out an order, besides the grace period of its processes.
+ANNOUNCED = ("evicted", "preempted", "deleted", "straggler")  # Kinds of failures that begin with SIGTERM.
+
+
+@dataclass(frozen=True)
+class Received:
+    """An entrypoint's latest report, and when it arrived on the operator's clock."""
+
+    report: Report
+    at: float
+
+
+def as_reported(pods: Sequence[Pod], reports: Mapping[str, Received]) -> list[Pod]:
+    """Return the pods with the state of their processes, where that differs from their containers'."""
+    return [_as_reported(pod, reports[pod.uid]) if pod.uid in reports else pod for pod in pods]
+
+
+def _as_reported(pod: Pod, received: Received) -> Pod:
+    report = received.report
+    if pod.phase != "Running":
+        return pod
+    if report.attempt < pod.attempt:
+        return replace(pod, phase="Pending", ready=False, is_restarting=True)
+    if report.attempt > pod.attempt or report.exit is None:
+        return pod
+    message = report.exit.message
+    finished = received.at - report.exit.seconds_ago
+    return replace(
+        pod,
+        phase="Failed" if report.exit.code else "Succeeded",
+        ready=False,
+        lingers=pod.has_sidecars,
+        end=End(report.exit.code, message=message, details=termination_message.details(message)),
+        finished=finished,
+        noticed=finished,
+        taken_before=False,  # An entrypoint that is terminating exits instead of reporting.
+        waits=True,
+        halted=report.exit.was_ordered,
+    )
+
+
+def awaits_reports(observed: Observed) -> bool:
+    """Return True if a decision could go wrong because a pod that looks as if it runs may be waiting."""
+    state = observed.state
+    if not observed.is_linking:
+        return False
+    has_ended = state.broken is not None or state.result is not None
+    return has_ended or any(p.phase == "Failed" or p.attempt != state.attempt for p in observed.pods)
+
+
+def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[Pod], list[Pod]]:
+    """Return those of the pods that belong to this failed attempt and can serve the next one, and the others."""
+    if observed.spec.run_policy.restart_strategy is RestartStrategy.RECREATE or observed.scales:
+        return [], list(pods)
+    avoided = bad_nodes.avoided(observed)
+    kept = {p.uid for p in pods if p.attempt == attempt and p.node not in avoided and _is_healthy(observed, p)}
+    return [p for p in pods if p.uid in kept], [p for p in pods if p.uid not in kept]
+
+
+def _is_healthy(observed: Observed, pod: Pod) -> bool:
+    if pod.uid not in observed.linked or pod.terminating is not None or pod.disruption or pod.unreachable:
+        return False
+    if observed.state.has_failure_of(pod):
+        # If its processes still run, it was recorded as cut off, late or slow, which a restart would not cure.
+        own = (f for f in observed.state.failures if f.uid == pod.uid and f.attempt == pod.attempt)
+        return pod.waits and any(f.scope == TRAINING and f.reason != QUARANTINED for f in own) and not pod.halted
+    return pod.waits or (pod.phase == "Running" and not _is_overdue(observed, pod, Action.STOP))
+
+
+def _is_overdue(observed: Observed, pod: Pod, action: Action) -> bool:
+    order = pod.order
+    if order is None or order.action is not action or order.time is None:
+        return False
+    # An order from the future was given by an operator with another clock.
+    return abs(observed.now - order.time) > order.grace + ORDER_SECONDS
+
+
+def timed_out(observed: Observed, pod: Pod) -> FailureCause | None:
+    """Return a failure cause for a pod that has not started the current attempt in time, or None."""
+    if not (pod.is_restarting and _is_overdue(observed, pod, Action.START)):
+        return None
+    message = f"{pod.replica} did not restart its processes within {ORDER_SECONDS:g} s, so its pod is recreated"
+    return FailureCause(RESTART_TIMED_OUT, message, counted=False)
+
+
+def to_stop(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Pod, float], ...]:
+    """Return the pods that need an order to stop, or one with a shorter grace period, each with that period."""
+    may_save = _workers_may_save(observed)
+    orders = []
+    for pod in kept:
+        grace = _grace_seconds(observed.spec, pod.role)
+        if pod.is_worker and not may_save:
+            grace = min(grace, Timeouts.worker_exit)
+        is_ordered = pod.order is not None and pod.order.action is Action.STOP and pod.order.grace <= grace
+        if not (pod.waits or is_ordered):
+            orders.append((pod, grace))
+    return tuple(orders)
+
+
+def _workers_may_save(observed: Observed) -> bool:
+    """Return True if the workers may still save something. Otherwise they may be blocked on a peer that is dead."""
+    spec = observed.spec
+    failure = observed.state.broken
+    assert failure is not None, "only a failed attempt is stopped"
+    if not spec.ring and spec.server.replication:
+        return True  # They help to save a lost server's shard.
+    if not failure.uid or pod_failures.kind(failure.reason) not in ANNOUNCED:
+        return False
+    # The pod that leaves stays until Paceline's checkpoint is complete. A script's own may take longer.
+    return spec.checkpoint is None or any(p.uid == failure.uid and p.phase == "Running" for p in observed.pods)
+
+
+def _grace_seconds(spec: TrainingSpec, role: Role) -> float:
+    """Return the grace period of a role's pods."""
+    member = spec.all_reduce if spec.ring else spec.parameter_server
+    template = None if role is Role.WORKER or member is None else member.template
+    if template is None or template.spec.termination_grace_period_seconds is None:
+        template = spec.workers.template
+    return template.spec.grace_seconds

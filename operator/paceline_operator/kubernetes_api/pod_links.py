@@ -1,0 +1,176 @@
+"""Keep a connection to each running pod's entrypoint, which reports on it when its processes end or restart.
+
+An idle link costs nothing, and no pod is polled. `paceline_core/in_place.py` describes the contract.
+"""
+
+import asyncio
+import logging
+import resource
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from paceline_core.in_place import RELEASE, Report
+from paceline_operator import clock
+from paceline_operator.decisions.in_place import Received
+from paceline_operator.decisions.observe import Pod
+from paceline_operator.decisions.persisted_state import backoff
+from paceline_operator.kubernetes_api.cluster import Key
+from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
+from paceline_operator.objects.pods import LINK_PORT
+
+MAX_LINKS = 4096  # One namespace gets half of them. A pod without a link is recreated instead of restarted.
+CONNECTING = 64
+CONNECTING_OF_ONE_NAMESPACE = 32
+ANSWER_SECONDS = 3.0
+LINKING_SECONDS = 5.0  # Decisions wait this long at most for a new link's first report.
+# An entrypoint takes a moment to listen, and an older one never does.
+FIRST_RETRY_SECONDS = 0.25
+LONGEST_RETRY_SECONDS = 60.0
+REPORT_SECONDS = 0.1  # The least time between two reports of one pod. Pods are not trusted.
+LONGEST_REPORT = 32 << 10  # Bytes. A termination message has 4,096 characters.
+KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}  # A vanished pod is noticed after 19 s.
+log = logging.getLogger("paceline.operator")
+
+
+@dataclass(frozen=True)
+class Links:
+    """What the entrypoints of one training have reported, by pod UID."""
+
+    reports: Mapping[str, Received] = field(default_factory=dict)  # A report outlives its connection.
+    linked: frozenset[str] = frozenset()
+    is_linking: bool = False
+
+
+@dataclass
+class _Link:
+    """The connection to one pod, which a task keeps open."""
+
+    uid: str
+    ip: str
+    new_until: float  # Monotonic time. 0 after the first try.
+    task: asyncio.Task[None] | None = None
+    writer: asyncio.StreamWriter | None = None  # Set from a connection's first report until it breaks.
+    received: Received | None = None
+    is_released: bool = False  # Over the current connection.
+
+
+class PodLinks:
+    """The links to all pods. `changed` is called when one has news. Links exist only while `run` does."""
+
+    def __init__(self, changed: Callable[[Key], None], most: int = MAX_LINKS) -> None:
+        self._changed = changed
+        self._most = most
+        self._links: dict[Key, dict[str, _Link]] = {}
+        self._counts = Counter[str]()  # By namespace.
+        self._connecting = NamespaceLimit(CONNECTING, CONNECTING_OF_ONE_NAMESPACE)
+        self._tasks: asyncio.TaskGroup | None = None
+
+    async def run(self) -> None:
+        """Keep the links open until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None
+
+    def follow(self, key: Key, pods: Sequence[Pod], releases: bool) -> Links:
+        """Link to those of a training's pods that take orders and run, and return what they have reported.
+
+        If `releases` is True, tell them that no restart will follow.
+        """
+        if self._tasks is None:
+            return Links()
+        wanted = {p.uid: p.ip for p in pods if p.order is not None and p.phase == "Running" and p.ip}
+        links = self._links.setdefault(key, {})
+        for uid in links.keys() - wanted.keys():
+            self._close(key, uid)
+        now = time.monotonic()
+        room = min(self._most - self._counts.total(), self._most // 2 - self._counts[key.namespace])
+        for uid in [uid for uid in wanted if uid not in links][:room]:
+            links[uid] = _Link(uid, wanted[uid], now + LINKING_SECONDS)
+            self._counts[key.namespace] += 1
+        for link in links.values():
+            if link.task is None or link.task.done():  # kopf cancels all tasks when its watches restart.
+                link.task = self._tasks.create_task(self._keep_open(key, link))
+            if releases and link.writer is not None and not link.is_released:
+                link.writer.write(RELEASE)
+                link.is_released = True
+        return Links(
+            reports={uid: link.received for uid, link in links.items() if link.received is not None},
+            linked=frozenset(uid for uid, link in links.items() if link.writer is not None),
+            is_linking=any(now < link.new_until for link in links.values()),
+        )
+
+    def forget(self, key: Key) -> None:
+        """Close a training's links."""
+        for uid in list(self._links.get(key, ())):
+            self._close(key, uid)
+        self._links.pop(key, None)
+
+    def _close(self, key: Key, uid: str) -> None:
+        link = self._links[key].pop(uid)
+        self._counts[key.namespace] -= 1
+        if not self._counts[key.namespace]:
+            del self._counts[key.namespace]
+        if link.task is not None:
+            link.task.cancel()
+
+    async def _keep_open(self, key: Key, link: _Link) -> None:
+        tries = 0
+        while True:
+            opened = time.monotonic()
+            try:
+                await self._listen(key, link)
+            except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+                log.debug("%s: no link to %s: %r", key, link.ip, error)
+            finally:
+                if link.writer is not None or link.new_until:
+                    link.writer = None
+                    link.new_until = 0.0
+                    self._changed(key)
+            tries = 1 if time.monotonic() > opened + LONGEST_RETRY_SECONDS else tries + 1
+            await asyncio.sleep(backoff(tries, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS))
+
+    async def _listen(self, key: Key, link: _Link) -> None:
+        """Connect, and take reports until the connection breaks, which raises."""
+        writer = None
+        try:
+            async with self._connecting.turn(key.namespace), asyncio.timeout(ANSWER_SECONDS):
+                reader, writer = await asyncio.open_connection(link.ip, LINK_PORT, limit=LONGEST_REPORT)
+                _keep_alive(writer.get_extra_info("socket"))
+                writer.write(f"{link.uid}\n".encode())
+                line = await reader.readuntil()
+            link.is_released = False
+            while True:
+                report = Report.parse(line)
+                if report is None:
+                    raise ValueError("its report is invalid")
+                link.received = Received(report, clock.now())
+                link.writer = writer
+                link.new_until = 0.0
+                self._changed(key)
+                await asyncio.sleep(REPORT_SECONDS)
+                line = await reader.readuntil()
+        finally:
+            if writer is not None:
+                writer.close()
+
+
+def affordable_links() -> int:
+    """Raise the limit on open files as far as it may go, and return the number of links that it has room for."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    return min(MAX_LINKS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
+
+
+def _keep_alive(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEP_ALIVE.items() if sys.platform == "linux" else ():
+        connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,0 +1,72 @@
+"""Remove what an attempt leaves in a pod that stays, as the end of its container would. Linux only."""
+
+import os
+import re
+import shutil
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+
+KILL_SECONDS = 20.0  # A process that outlasts SIGKILL for this long is stuck in a driver or a file system.
+POLL_SECONDS = 0.02
+OOM_COUNTERS = ("/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control")  # cgroup v2 and v1
+OOM_KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
+
+
+def end_descendants() -> bool:
+    """Kill and reap all descendants of this process, which must be a subreaper. Return False if one is left.
+
+    A killed child's children become this process's, so neither a new session nor a double fork escapes.
+    """
+    deadline = time.monotonic() + KILL_SECONDS
+    while time.monotonic() < deadline:
+        try:
+            for pid in _children():
+                os.kill(pid, signal.SIGKILL)
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        except ChildProcessError:
+            return True
+        except PermissionError:  # It was started through sudo, for example.
+            return False
+        time.sleep(POLL_SECONDS)
+    return False
+
+
+def oom_kills() -> int:
+    """Return how many processes of this container the kernel has killed for lack of memory, or 0 if that is unknown."""
+    for path in OOM_COUNTERS:
+        with suppress(OSError):
+            if match := OOM_KILLS.search(Path(path).read_text()):
+                return int(match[1])
+    return 0
+
+
+class SharedMemory:
+    """A pod's own folder of shared memory, or None. Killed processes leave their segments there."""
+
+    def __init__(self, folder: str | None) -> None:
+        self._folder = folder
+        self._before = self._entries()
+
+    def clear(self) -> None:
+        """Remove the entries that were added since this object was created."""
+        for path in self._entries() - self._before:
+            with suppress(OSError):
+                if path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+
+    def _entries(self) -> set[Path]:
+        return set(Path(self._folder).glob("*")) if self._folder else set()
+
+
+def _children() -> list[int]:
+    children = []
+    for stat in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):  # The process has exited.
+            if int((stat / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                children.append(int(stat.name))
+    return children
