@@ -28,6 +28,7 @@ from benchmarks import (
     operator_speed,
     recovery,
     replication,
+    restart_in_place,
     saving,
     scale,
     sharded,
@@ -75,17 +76,19 @@ PARTS = {
     "operator repair": operator_repair,
     "operator recovery": operator_recovery,
 }
+ON_A_CLUSTER = {"restart in place": restart_in_place}  # These run only if they are named.
 
 
 def main() -> None:
-    """Run the named benchmarks, or all of them."""
+    """Run the named benchmarks, or all that need no cluster."""
     names = sys.argv[1:] or list(PARTS)
-    if unknown := [name for name in names if name not in PARTS]:
-        sys.exit(f"unknown benchmark {unknown[0]!r}; choose from: {', '.join(PARTS)}")
+    parts = PARTS | ON_A_CLUSTER
+    if unknown := [name for name in names if name not in parts]:
+        sys.exit(f"unknown benchmark {unknown[0]!r}; choose from: {', '.join(parts)}")
     machine = f"{os.cpu_count()} CPUs, Python {platform.python_version()}, torch {version('torch')}"
     RESULTS.mkdir(parents=True, exist_ok=True)
     for name in names:
-        part = PARTS[name]
+        part = parts[name]
         repeats = f" Medians of {part.REPEATS}." if hasattr(part, "REPEATS") else ""
         text = f"# {name}\n\n{part.__doc__}{repeats}\n\n{datetime.now(UTC):%Y-%m-%d}, {machine}.\n\n"
         print(f"\n{name}: {part.__doc__}")

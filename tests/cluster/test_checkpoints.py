@@ -1,6 +1,5 @@
 """Trainings with checkpoints on a volume resume after a disruption and end with the same weights."""
 
-import json
 import re
 import subprocess
 from collections.abc import Callable, Iterator
@@ -45,34 +44,6 @@ EPOCHS = 6  # Tests share it, so that each undisturbed reference runs once.
 def volume(trainings: Trainings) -> Iterator[None]:
     with checkpoint_volume(trainings):
         yield
-
-
-def restarts(trainings: Trainings) -> list[str]:
-    """Return the messages of the training's PodDeleted events."""
-    about = f"involvedObject.name={NAME},reason=PodDeleted"
-    events = json.loads(trainings.kubectl("get", "events", "--field-selector", about, "-o", "json"))["items"]
-    return [e["message"] for e in events]
-
-
-@pytest.mark.sweep
-def test_deleted_server_resumes_to_the_same_weights(trainings: Trainings, volume: None, tmp_path: Path) -> None:
-    pod = "ps-0"
-    manifest = a_training(epochs=EPOCHS, steps=40, servers=2, resume="Never")
-    trainings.apply(manifest)
-    before = wait_for(lambda: saved(trainings), "a checkpoint")
-    trainings.kubectl("delete", "pod", f"{NAME}-{pod}", "--wait=false")
-    trainings.until(NAME, attempt=1)
-    status = trainings.wait(NAME)
-    assert status["phase"] == "Succeeded", status
-    assert (status["attempt"], status["restarts"]) == (1, 0)
-    resumed_from = status["checkpoint"]["resumedFrom"]
-    assert before <= resumed_from < status["totalSteps"] == status["step"]
-    (message,) = restarts(trainings)
-    assert f"{pod}: its pod was deleted. The training resumes from the checkpoint at step" in message
-    normalized = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", message)
-    explained({"reason": "PodDeleted", "message": normalized.replace(pod, "ps-1")})
-    assert "resumed" not in trainings.kubectl("logs", f"{NAME}-worker-0")
-    assert sha(trainings) == undisturbed(manifest, tmp_path)
 
 
 KILL_SERVER = """

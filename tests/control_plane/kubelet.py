@@ -10,8 +10,10 @@ import aiohttp
 
 from paceline_operator.decisions.observe import ENDED
 from paceline_operator.decisions.persisted_state import text
+from paceline_operator.objects.pods import LINK_PORT
 from tests.control_plane.admin import Admin, Object, Refused
 from tests.control_plane.simulated_training import StatusPages, summary
+from tests.support.entrypoints import Entrypoint, Entrypoints
 
 NODE, PODS, SCHEDULER = "node-0", "/api/v1/pods", "default-scheduler"  # pods of other schedulers wait for ever
 REAL_SCHEDULER = "kube-scheduler"  # The profile of a real scheduler that a test starts.
@@ -31,17 +33,23 @@ class Kubelet:
         self._limit = asyncio.Semaphore(AT_ONCE)
         self.begun: dict[str, Object] = {}  # every pod that ever was, by uid
         self.pods: dict[tuple[str, str], Object] = {}  # by namespace and name, as last seen
+        self.in_place = set[str]()  # Namespaces whose pods have entrypoints that can restart in place.
+        self.entrypoints = Entrypoints()
+        self._listeners: list[asyncio.Server] = []
 
     async def run(self) -> None:
         """Watch, until cancelled; also when the API server is away for a while."""
         try:
             async with asyncio.TaskGroup() as group:
+                self._group = group
                 while True:
                     try:
                         await self._watch(group)
                     except (aiohttp.ClientError, Refused):
                         await asyncio.sleep(PAUSE_SECONDS)
         finally:
+            for listener in self._listeners:
+                listener.close()
             await self.pages.end()
 
     async def end(self, pod: Object, code: int = 0, message: str = "") -> None:
@@ -86,6 +94,8 @@ class Kubelet:
 
     async def _act(self, pod: Object) -> None:
         metadata = pod["metadata"]
+        if entrypoint := self.entrypoints.by_uid.get(metadata["uid"]):
+            entrypoint.obey(pod)
         try:
             if "deletionTimestamp" in metadata:
                 if pod["status"]["phase"] not in ENDED:
@@ -109,6 +119,10 @@ class Kubelet:
     async def _begin(self, pod: Object) -> None:
         """Start the containers."""
         address = next(self._addresses)
+        if pod["metadata"]["namespace"] in self.in_place:
+            entrypoint = Entrypoint(pod, lambda code: self._group.create_task(self.end(pod, code)))
+            self.entrypoints.by_uid[entrypoint.uid] = entrypoint
+            self._listeners.append(await asyncio.start_server(self.entrypoints.handle, address, LINK_PORT))
         await self._report(pod, "Running", {"running": {"startedAt": _now()}}, podIP=address, podIPs=[{"ip": address}])
 
     async def _report(self, pod: Object, phase: str, state: Object, *conditions: Object, **more: Any) -> None:
@@ -130,6 +144,8 @@ class Kubelet:
         status = {"phase": phase, "conditions": all_conditions, "containerStatuses": containers, **more}
         # of this very pod, and not of another one of its name
         await self._admin.change(f"{path(pod)}/status", {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status})
+        if phase in ENDED and (entrypoint := self.entrypoints.by_uid.pop(pod["metadata"]["uid"], None)):
+            entrypoint.close()
 
 
 def path(pod: Object) -> str:

@@ -72,9 +72,31 @@ class Life:
         await self.delete()
         return outcome
 
-    async def start(self) -> None:
+    async def live_in_place(self) -> Outcome:
+        """Crash a server, lose it, and crash until the limit, with pods that can restart in place."""
+        self.kubelet.in_place.add(self.namespace)
+        await self.start(runPolicy={"backoffLimit": 1})
+        workers = [self.pod(f"worker-{n}")["metadata"]["uid"] for n in range(2)]
+        self.crash("ps-0")
+        await self._until_it_trains(1)
+        await self.kubelet.evict(self.pod("ps-0"))
+        await self._until_it_trains(2)
+        assert [self.pod(f"worker-{n}")["metadata"]["uid"] for n in range(2)] == workers
+        self.crash("ps-0")
+        is_last = lambda: [pod["status"]["phase"] for pod in self.pods()] == ["Failed"]  # noqa: E731
+        await self.until(
+            lambda status: is_last() and status["workers"]["summary"] == "0/2" and not status["workers"]["failed"],
+            "the failed pod to be left",
+        )
+        return await self.outcome()
+
+    def crash(self, replica: str) -> None:
+        """A pod's process fails, and its entrypoint waits."""
+        self.kubelet.entrypoints.by_uid[self.pod(replica)["metadata"]["uid"]].exits(1)
+
+    async def start(self, **more: Any) -> None:
         """A user creates it, and it trains."""
-        more: dict[str, Any] = {"checkpoint": SAVED} if self._saves else {}
+        more |= {"checkpoint": SAVED} if self._saves else {}
         training = {
             "apiVersion": f"{labels.GROUP}/{labels.VERSION}",
             "kind": labels.KIND,

@@ -13,6 +13,7 @@ from paceline_core.launch import Launch, Role
 from paceline_operator.objects.pods import METRICS_PORT
 from tests.control_plane.admin import Object
 from tests.control_plane.proxy import close
+from tests.support.entrypoints import order_of
 
 STEP, STEPS, LOSS = 10, 40, 0.5
 SLOW_NODE = "slow-node"  # A worker on this node is reported as the straggler.
@@ -21,7 +22,9 @@ CHUNK = 1 << 16  # of a page that is large
 
 def launch(pod: Object) -> Launch:
     """Return the launch settings that the operator gives a pod's processes."""
-    return _launch(tuple((e["name"], e["value"]) for c in pod["spec"]["containers"] for e in c["env"] if "value" in e))
+    variables = tuple((e["name"], e["value"]) for c in pod["spec"]["containers"] for e in c["env"] if "value" in e)
+    order = order_of(pod)
+    return _launch(tuple(order.applied_to(dict(variables)).items()) if order and order.variables else variables)
 
 
 @lru_cache(20_000)  # each look at a page asks it of all pods of the training
@@ -93,10 +96,12 @@ class StatusPages:
             await close(self._sites.popitem()[1])
 
     async def _begin(self, pod: Object, pods: Mapping[tuple[str, str], Object]) -> None:
+        key = pod["metadata"]["namespace"], pod["metadata"]["name"]
+
         async def answer(request: web.Request) -> web.StreamResponse:
             odd = self.odd.get(pod["spec"]["subdomain"])
             if odd is None:
-                return web.json_response(status(pod, pods))
+                return web.json_response(status(pods.get(key, pod), pods))  # It may have restarted in place.
             response = web.StreamResponse()
             with suppress(ConnectionError):  # who asked has enough
                 await response.prepare(request)

@@ -20,6 +20,7 @@ from tests.control_plane.proxy import Fault
 pytestmark = pytest.mark.slow
 
 SAVES = {"Synchronous": False, "Asynchronous": True, "AllReduce": True, "LocalSteps": True}  # checkpoints, by mode
+IN_PLACE = "InPlace"  # In place of a mode: a Synchronous training whose pods restart in place.
 Kill = Callable[[OperatorProcess], Fault]
 Lived = tuple[Outcome, Sequence[str]]  # and the writes that the API server took
 
@@ -40,6 +41,8 @@ async def live(cluster: Nodes, mode: str, name: str, kill: Kill) -> Lived:
     """Run one training's lifecycle while its operator is killed repeatedly."""
     async with cluster.operated(f"{mode.lower()}-{name}") as operated:
         operated.proxy.faults.append(kill(operated.operator))
+        if mode == IN_PLACE:
+            return await Life(operated, "Synchronous").live_in_place(), operated.proxy.writes
         return await Life(operated, mode, SAVES[mode]).live(), operated.proxy.writes
 
 
@@ -59,8 +62,8 @@ def differing_outcomes(
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("mode", "rest"), [("Synchronous", 0), ("Asynchronous", 1), ("AllReduce", 2)])
-@pytest.mark.sweep_except("Synchronous-0")
+@pytest.mark.parametrize(("mode", "rest"), [("Synchronous", 0), ("Asynchronous", 1), ("AllReduce", 2), (IN_PLACE, 0)])
+@pytest.mark.sweep_except("Synchronous-0", "InPlace-0")
 def test_training_survives_operator_kill_every_third_write(
     plane: ControlPlane, tmp_path: Path, mode: str, rest: int
 ) -> None:
@@ -70,7 +73,7 @@ def test_training_survives_operator_kill_every_third_write(
 
 @pytest.mark.sweep
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("mode", SAVES)
+@pytest.mark.parametrize("mode", [*SAVES, IN_PLACE])
 def test_training_survives_operator_kill_at_any_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:
     """Kill it after every write, after each single write, and while each single write is in flight."""
     _, writes = differing_outcomes(plane, tmp_path, mode, {})

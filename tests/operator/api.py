@@ -47,6 +47,7 @@ class Api:
         self.refusals: dict[str, tuple[int, str, str]] = {}
         self.stuck = ""  # the namespace in which a webhook does not answer for pods
         self.kept = set[str]()  # pods that a webhook lets nobody delete
+        self.may_patch = True  # pods
         self.silent = False  # about what was said of pods
         self.writes = 0  # of a status
         self.requests = 0  # of any kind
@@ -206,6 +207,8 @@ class Api:
             return failure(403, "Forbidden", f'admission webhook "backup" denied the request: {name} is kept')
         if request.method == "DELETE":
             return web.json_response(self.pods.pop(name, {}))
+        if request.method == "PATCH":
+            return self._patch(name, body["metadata"])
         name = body["metadata"]["name"]
         if name in self.pods:
             return failure(409, "AlreadyExists", "it is there")
@@ -213,6 +216,17 @@ class Api:
         self.pods[name] = body
         self.touch(body)
         return web.json_response(body, status=201)
+
+    def _patch(self, name: str, change: Object) -> web.Response:
+        if not self.may_patch:
+            return failure(403, "Forbidden", 'cannot patch resource "pods"')
+        metadata = self.pods[name]["metadata"]
+        if change["resourceVersion"] != metadata["resourceVersion"]:
+            return failure(409, "Conflict", "it has changed")
+        for part in ("labels", "annotations"):
+            metadata[part] = {k: v for k, v in (metadata[part] | change.get(part, {})).items() if v is not None}
+        self.touch(self.pods[name])
+        return web.json_response(self.pods[name])
 
     def _events(self, request: web.Request, body: Any) -> web.Response:
         if request.method == "POST":

@@ -1,11 +1,14 @@
 """Small builders for the operator's tables."""
 
+import json
 from dataclasses import replace
 from typing import Any
 
+from paceline_core.in_place import Action, Exit, Order, Report
 from paceline_core.launch import Role
 from paceline_core.spec import TrainingSpec
-from paceline_operator.decisions.decision import DecisionSettings, Observed, pods_of
+from paceline_operator.decisions.decision import Decision, DecisionSettings, Observed, pods_of
+from paceline_operator.decisions.in_place import Received, as_reported
 from paceline_operator.decisions.observe import End, Pod
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.objects.pods import PodBuilder, Subject
@@ -63,6 +66,7 @@ class Scene:
         self.joined = False
         self.hung: frozenset[int] = frozenset()
         self.slowest: int | None = None
+        self.reports: dict[str, Received] = {}  # By UID, of the pods that have a link.
 
     def running(self) -> "Scene":
         for role, ordinal in pods_of(self.spec):
@@ -90,9 +94,31 @@ class Scene:
             self.change(name, phase="Succeeded", ready=False, end=End(0), finished=self.now, noticed=self.now)
         return self
 
+    def link(self, *names: str) -> "Scene":
+        """Let the entrypoints of these pods, or of all, report that their processes run."""
+        for pod in map(self.pods.__getitem__, names or self.pods):
+            self.reports[pod.uid] = Received(Report(attempt=pod.attempt), self.now)
+        return self
+
+    def exits(self, name: str, code: int, details: dict[str, Any] | None = None) -> "Scene":
+        """Let a pod's entrypoint report that its processes have ended."""
+        pod = self.pods[name]
+        was_ordered = pod.order is not None and pod.order.action is Action.STOP
+        ended = Exit(code=code, message=json.dumps(details) if details else "", was_ordered=was_ordered)
+        self.reports[pod.uid] = Received(Report(attempt=pod.attempt, exit=ended), self.now)
+        return self
+
+    def give_orders(self, decision: Decision) -> None:
+        for pod, grace in decision.stop:
+            self.change(pod.replica, order=Order(action=Action.STOP, attempt=pod.attempt, time=self.now, grace=grace))
+        for pod in decision.restart:
+            order = Order(action=Action.START, attempt=self.state.attempt, time=self.now)
+            incarnation = self.state.incarnation(pod.replica, self.now)
+            self.change(pod.replica, order=order, attempt=order.attempt, incarnation=incarnation, failures=0)
+
     @property
     def observed(self) -> Observed:
-        pods = list(self.pods.values())
+        pods = as_reported(list(self.pods.values()), self.reports)
         return Observed(
             self.spec,
             "team",
@@ -109,4 +135,5 @@ class Scene:
             joined=self.joined,
             hung=self.hung,
             slowest=self.slowest,
+            linked=frozenset(self.reports),
         )

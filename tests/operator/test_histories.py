@@ -14,6 +14,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from paceline_core.in_place import Action
 from paceline_core.launch import Role
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
@@ -23,6 +24,7 @@ from paceline_operator.decisions.decision import Decision, pods_of
 from paceline_operator.decisions.observe import End, Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
 from tests.operator.builders import Scene, a_spec
+from tests.support.operator_decide import VICTIM
 
 HISTORIES = int(os.environ.get("PACELINE_HISTORIES", "150"))  # 10,000 in `make sweep`
 LOOKS = 300  # until a training of which nothing more happens is as it is asked for
@@ -40,11 +42,17 @@ class History(RuleBasedStateMachine):
         saves=st.booleans(),
         limit=st.integers(0, 3),
         skew=st.sampled_from(SKEWS),
+        links=st.booleans(),
+        runs=st.booleans(),
     )
-    def create(self, mode: str, workers: int, saves: bool, limit: int, skew: float) -> None:
+    def create(self, mode: str, workers: int, saves: bool, limit: int, skew: float, links: bool, runs: bool) -> None:
         more = {"checkpoint": SAVED} if saves else {}
         self.scene = Scene(a_spec(workers, strategy=mode, runPolicy={"backoffLimit": limit}, **more))
         self.scene.state, self.skew, self.made = PersistedState(), skew, 0
+        self.links = links  # The trainer image can restart in place.
+        for _ in range(3 if runs else 0):
+            self.reconcile()
+            self.nodes_and_scripts_go_on()
 
     @property
     def pods(self) -> dict[str, Pod]:
@@ -57,12 +65,15 @@ class History(RuleBasedStateMachine):
     def reconcile(self) -> Decision:
         """Reconcile once: round-trip the state through the status, or carry out the decision."""
         before, decision = self.scene.state, decide(self.scene.observed)
-        acts = (*decision.create, *decision.delete, *decision.kill)
+        acts = (*decision.create, *decision.delete, *decision.kill, *decision.stop, *decision.restart)
         assert decision.state == before or not acts, "first persist, then act"
         assert not (before.result and decision.create), "nothing is made after the end"
         phase = decision.state.result or ("Suspended" if decision.state.suspended else "Running")
         status = decision.state.to_status() | {"phase": phase}
         self.scene.state = PersistedState.from_status(status | {"reason": decision.state.reason})
+        if decision.state.attempt > before.attempt:
+            assert not any(map(self.has_processes, self.pods.values())), "no process outlives its attempt"
+        self.scene.give_orders(decision)
         for pod in decision.kill:
             del self.pods[pod.replica]
         for pod in decision.delete:
@@ -78,7 +89,7 @@ class History(RuleBasedStateMachine):
 
     def take(self, pod: Pod) -> None:
         """Delete a pod as the API server does: a finished pod disappears immediately."""
-        if pod.phase in ("Succeeded", "Failed"):
+        if self.pods[pod.replica].phase in ("Succeeded", "Failed"):
             del self.pods[pod.replica]
         elif pod.terminating is None:
             self.scene.change(pod.replica, terminating=self.scene.now + 30, taken=self.scene.now)
@@ -96,7 +107,46 @@ class History(RuleBasedStateMachine):
     @precondition(lambda self: self.any_in("Pending"))
     @rule(data=st.data())
     def begins(self, data: st.DataObject) -> None:
-        self.scene.change(self.one(data, "Pending").replica, phase="Running", ready=True)
+        self.begin(self.one(data, "Pending"))
+
+    def begin(self, pod: Pod) -> None:
+        self.scene.change(pod.replica, phase="Running", ready=True)
+        if self.links:
+            self.scene.link(pod.replica)
+
+    def has_processes(self, pod: Pod) -> bool:
+        received = self.scene.reports.get(pod.uid)
+        return pod.phase == "Running" and (received is None or received.report.exit is None)
+
+    @precondition(lambda self: self.links and self.any_in("Running"))
+    @rule(data=st.data(), victim=st.booleans())
+    def crashes_and_waits(self, data: st.DataObject, victim: bool) -> None:
+        pod = self.one(data, "Running")
+        if self.has_processes(pod) and pod.uid in self.scene.reports and pod.terminating is None:
+            self.scene.exits(pod.replica, 1, VICTIM if victim else None)
+
+    @precondition(lambda self: self.links and self.any_in("Running"))
+    @rule(data=st.data(), all_pods=st.booleans())
+    def orders_arrive(self, data: st.DataObject, all_pods: bool) -> None:
+        for pod in list(self.pods.values()) if all_pods else [self.one(data, "Running")]:
+            self.obey(pod)
+
+    def obey(self, pod: Pod) -> None:
+        received = self.scene.reports.get(pod.uid)
+        if received is None or pod.order is None or pod.phase != "Running":
+            return
+        if pod.order.action is Action.STOP and self.has_processes(pod):
+            self.scene.exits(pod.replica, 143)
+        elif pod.order.action is Action.START and pod.order.attempt > received.report.attempt:
+            assert not self.has_processes(pod), "no attempt starts beside the processes of another"
+            self.scene.link(pod.replica)
+
+    @precondition(lambda self: self.links and self.any_in("Running"))
+    @rule(data=st.data())
+    def link_breaks(self, data: st.DataObject) -> None:
+        pod = self.one(data, "Running")
+        if self.has_processes(pod):
+            self.scene.reports.pop(pod.uid, None)
 
     @precondition(lambda self: self.any_in("Running"))
     @rule(data=st.data(), code=st.sampled_from((0, *CODES)), victim=st.booleans())
@@ -105,7 +155,7 @@ class History(RuleBasedStateMachine):
         self.end(pod, code, victim and code != 0)
 
     def end(self, pod: Pod, code: int, victim: bool = False) -> None:
-        details = {"kind": "PeerLost", "message": "worker-9 was lost", "victim": True} if victim else {}
+        details = VICTIM if victim else {}
         now, taken = self.scene.now, pod.terminating is not None
         times = observe.ends(now + self.skew, seen=now)
         how = {"end": End(code, details=details), "taken_before": taken, "ready": False, **times}
@@ -183,8 +233,10 @@ class History(RuleBasedStateMachine):
             if pod.terminating is not None:
                 del self.pods[pod.replica]
             elif pod.phase == "Pending":
-                self.scene.change(pod.replica, phase="Running", ready=True)
-        running = [p for p in self.pods.values() if p.phase == "Running"]
+                self.begin(pod)
+            else:
+                self.obey(pod)
+        running = [p for p in self.pods.values() if self.has_processes(p)]
         over = any(not p.is_worker and p.phase in ("Succeeded", "Failed") for p in self.pods.values())
         done = len(self.scene.state.ended) == self.scene.state.workers
         for pod in running:
@@ -195,7 +247,8 @@ class History(RuleBasedStateMachine):
 
     def is_whole(self) -> bool:
         """Return True if every replica has a running pod or has finished successfully."""
-        state, there = self.scene.state, {(p.role, p.ordinal) for p in self.pods.values() if p.phase == "Running"}
+        state = self.scene.state
+        there = {(p.role, p.ordinal) for p in self.pods.values() if self.has_processes(p)}
         done = {(Role.WORKER, n) for n in state.ended}
         return {*pods_of(self.scene.spec)} <= there | done
 

@@ -95,7 +95,8 @@ def test_each_pod_mounts_its_own_credentials_only() -> None:
         items = next(v for v in volumes if v["name"] == "paceline-tls")["secret"]["items"]
         assert [i["key"] for i in items] == ["ca.pem", f"{name}cert.pem", f"{name}key.pem"]
     insecure = a_subject(a_spec(security={"transport": "Insecure"}))
-    assert [v["name"] for v in built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"]] == ["paceline-shm"]
+    volumes = built_pod(insecure, Role.WORKER, 0, 0, 0)["spec"]["volumes"]
+    assert [v["name"] for v in volumes] == ["paceline-shm", "paceline-orders"]
 
 
 def test_template_fields_pass_through_and_override_defaults() -> None:

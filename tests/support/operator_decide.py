@@ -13,7 +13,7 @@ def settle(scene: Scene) -> Decision:
         decision = decide(scene.observed)
         if decision.state == scene.state:
             return decision
-        acts = (*decision.create, *decision.delete, *decision.kill)
+        acts = (*decision.create, *decision.delete, *decision.kill, *decision.stop, *decision.restart)
         assert not acts, "first persist, then act"
         scene.state = decision.state
     raise AssertionError("it never settles")

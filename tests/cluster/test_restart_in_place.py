@@ -1,0 +1,81 @@
+"""A full restart keeps the healthy pods of a real cluster, and the training ends with the undisturbed weights."""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.conftest import IMAGE, Trainings, checkpoint_volume, wait_for
+from tests.support.cluster_checkpoints import NAME, a_training, killed, saved, sha, taken_by_a_user, undisturbed
+from tests.support.cluster_trouble import explained
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+EPOCHS = 6  # As in test_checkpoints.py, which shares the undisturbed run.
+
+
+@pytest.fixture
+def volume(trainings: Trainings) -> Iterator[Path | None]:
+    with checkpoint_volume(trainings) as folder:
+        yield folder
+
+
+def with_init_containers(manifest: dict[str, Any]) -> dict[str, Any]:
+    """Give every pod an init container, and keep the pods at the end."""
+    spec = manifest["spec"]
+    for member in ("workers", "allReduce" if spec["topology"] == "AllReduce" else "parameterServer"):
+        spec[member]["template"]["spec"]["initContainers"] = [{"name": "prepare", "image": IMAGE, "command": ["true"]}]
+    spec["runPolicy"] = {**spec.get("runPolicy", {}), "cleanPodPolicy": "None"}
+    return manifest
+
+
+def identities(trainings: Trainings) -> dict[str, tuple[str, str]]:
+    """Return each replica's pod UID and the ID of its init container, which changes if that runs again."""
+    return {
+        pod["metadata"]["name"].removeprefix(f"{NAME}-"): (
+            pod["metadata"]["uid"],
+            pod["status"]["initContainerStatuses"][0]["containerID"],
+        )
+        for pod in trainings.pods(NAME)
+    }
+
+
+def recreated(trainings: Trainings, before: dict[str, tuple[str, str]]) -> set[str]:
+    after = identities(trainings)
+    assert after.keys() == before.keys()
+    return {replica for replica in after if after[replica] != before[replica]}
+
+
+def deletions(trainings: Trainings) -> list[str]:
+    """Return the messages of the training's PodDeleted events."""
+    about = f"involvedObject.name={NAME},reason=PodDeleted"
+    events = json.loads(trainings.kubectl("get", "events", "--field-selector", about, "-o", "json"))["items"]
+    return [e["message"] for e in events]
+
+
+@pytest.mark.parametrize("crashes", [False, pytest.param(True, marks=pytest.mark.sweep)], ids=["deleted", "killed"])
+def test_lost_server_restarts_the_other_pods_in_place(
+    trainings: Trainings, volume: Path | None, tmp_path: Path, crashes: bool
+) -> None:
+    manifest = with_init_containers(a_training(epochs=EPOCHS, steps=40, servers=2, resume="Never"))
+    trainings.apply(manifest)
+    step = wait_for(lambda: saved(trainings), "a checkpoint")
+    before = identities(trainings)
+    (killed if crashes else taken_by_a_user)(trainings, "ps-0")
+    status = trainings.wait(NAME)
+    assert status["phase"] == "Succeeded", status
+    assert (status["attempt"], status["inPlaceRestarts"], status["restarts"]) == (1, 1, crashes), status["failures"]
+    assert recreated(trainings, before) == (set() if crashes else {"ps-0"})
+    assert step <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
+    assert status["goodput"]["lostSeconds"]["restart"] > 0
+    first, second = trainings.kubectl("logs", f"{NAME}-worker-0").split("paceline: restart 1 begins in this pod")
+    assert ("received SIGTERM" in first, "SHA-256" in second) == (True, True)
+    assert "resumed" not in second
+    assert sha(trainings) == undisturbed(manifest, tmp_path)
+    if not crashes:
+        (message,) = deletions(trainings)
+        assert "ps-0: its pod was deleted. The training resumes from the checkpoint at step" in message
+        usual = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", message)
+        explained({"reason": "PodDeleted", "message": usual.replace("ps-0", "ps-1")})
