@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from paceline.launcher.pod_results import PodResults
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 # These are the exit codes that a shell uses.
 NOT_FOUND = 127
@@ -101,7 +102,7 @@ class Supervisor:
         return ended.code or (TERMINATED if is_interrupted else 0)
 
     def _forward(self, number: int, _: object) -> None:
-        self._is_terminating = self._is_terminating or number == signal.SIGTERM
+        self._is_terminating = self._is_terminating or number in STOP_SIGNALS
         self._processes.forward(number)
 
     def _run_attempt(self) -> tuple[Exit, bool]:
