@@ -8,12 +8,30 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import IMAGE, Trainings, checkpoint_volume, wait_for
-from tests.support.cluster_checkpoints import NAME, a_training, killed, saved, sha, taken_by_a_user, undisturbed
+from paceline.model import merged_weights
+from paceline_operator.objects.pod_templates import OUTPUT_FOLDER
+from tests.cluster.conftest import IMAGE, OWN_ONLY, ROOT, Trainings, checkpoint_volume, container_of, training, wait_for
+from tests.support.cluster_checkpoints import (
+    NAME,
+    a_training,
+    as_ring,
+    killed,
+    saved,
+    sha,
+    taken_by_a_user,
+    undisturbed,
+)
+from tests.support.cluster_training import local_sha
 from tests.support.cluster_trouble import explained
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 EPOCHS = 6  # As in test_checkpoints.py, which shares the undisturbed run.
+# Only the first attempt is slow, so that the test can interfere.
+SLOW_AT_FIRST = """
+import os, time
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+register_optimizer_step_pre_hook(lambda *_: None if "PACELINE_RESUME" in os.environ else time.sleep(1))
+"""
 
 
 @pytest.fixture
@@ -79,3 +97,25 @@ def test_lost_server_restarts_the_other_pods_in_place(
         assert "ps-0: its pod was deleted. The training resumes from the checkpoint at step" in message
         usual = re.sub(r"(?<=at step )(\d+)( \(1 update is repeated\))?:", r"\1 (12 updates are repeated):", message)
         explained({"reason": "PodDeleted", "message": usual.replace("ps-0", "ps-1")})
+
+
+@OWN_ONLY
+def test_fsdp_training_loses_a_pod_and_keeps_the_others(trainings: Trainings, volume: Path, tmp_path: Path) -> None:
+    script = (ROOT / "tests/scripts/sharded.py").read_text()
+    options = ["--steps", "100", "--dropout", "0.1"]
+    manifest = with_init_containers(as_ring(a_training(epochs=1, steps=2, resume="Never")))
+    container = container_of(manifest)
+    container["command"] = ["python", "-c", SLOW_AT_FIRST + script, *options]
+    output = {"name": "checkpoints", "mountPath": OUTPUT_FOLDER, "subPath": "output"}
+    container["volumeMounts"] = [*container["volumeMounts"], output]
+    trainings.apply(manifest)
+    step = wait_for(lambda: saved(trainings), "a checkpoint")
+    before = identities(trainings)
+    trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--grace-period=1", "--wait=false")  # Too short to save.
+    status = trainings.wait(NAME)
+    assert status["phase"] == "Succeeded", status
+    assert (status["attempt"], status["inPlaceRestarts"], status["restarts"]) == (1, 1, 0), status["failures"]
+    assert recreated(trainings, before) == {"worker-1"}
+    assert step <= status["checkpoint"]["resumedFrom"] < status["step"] == 100
+    plain = training(NAME, ["python", "-c", script, *options], workers=2, strategy="AllReduce")
+    assert merged_weights.merge(volume / "output")[0] == local_sha(plain, tmp_path)

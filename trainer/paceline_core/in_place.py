@@ -68,7 +68,7 @@ class Exit(Message):
     """The end of a pod's processes, none of which is left. The entrypoint would otherwise have exited like this."""
 
     code: int = Field(ge=0, le=255)
-    message: str = ""  # The termination message, or else the end of the output.
+    message: str = Field(default="", max_length=4096)  # The termination message, or else the end of the output.
     was_ordered: bool = False  # They were running when the order to stop arrived.
     seconds_ago: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)
 
