@@ -41,6 +41,7 @@ FIXED = {
     "trainer/paceline/client/kubectl.py": "20 s for an answer of kubectl",
     "trainer/paceline_core/limits.py": "the words themselves",
     "operator/paceline_operator/decisions/completion.py": "servers save within an hour",
+    "operator/paceline_operator/decisions/in_place.py": "30 s for a kubelet to deliver an order",
 }
 
 
