@@ -226,7 +226,7 @@ print("uses the device:", torch.sim.max_memory_allocated() > 0)
 
 
 @pytest.mark.parametrize("visible", ["0", "0,1"])
-@pytest.mark.sweep_except("0,1")
+@pytest.mark.sweep
 def test_fsdp_example_uses_gpus_unless_they_are_shared(run, monkeypatch, visible):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     outcome = run(FSDP_EXAMPLE, strategy="AllReduce")
