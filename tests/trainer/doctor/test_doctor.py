@@ -1,5 +1,6 @@
 """`paceline doctor` passes on a healthy machine, and says what is wrong with another."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -11,14 +12,18 @@ import torch
 
 from paceline.cli import main
 from paceline.doctor import local_runs, machine
+from paceline.doctor.command import pod_gpus
 from paceline.doctor.findings import Finding, Result, merged, table
 from paceline.worker.gpu_driver import Driver
+from paceline_core.launch import Role
 from tests.support import simulated_device
+from tests.support.inprocess import launch
 from tests.support.runs import command, environment, manifest, write
 
 DOCTOR = [sys.executable, "-P", "-m", "paceline.cli", "doctor"]
 MACHINE = ["software", "driver", "device", "collectives", "bandwidth"]
 TRAININGS = ["AllReduce", "AllReduce straggler", "Synchronous", "Synchronous straggler", "LocalSteps"]
+TRAININGS += ["AllReduce bfloat16", "Synchronous bfloat16", "DDP", "FSDP2", "killed worker"]
 
 
 def rows(output: str, prefix: str = "") -> dict[str, tuple[str, str]]:
@@ -38,7 +43,8 @@ def test_doctor_passes_on_cpus(tmp_path: Path) -> None:
     done = subprocess.run(DOCTOR, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert_passed(rows(done.stdout), MACHINE + TRAININGS)
-    assert "3 of 3: training with LocalSteps" in done.stderr
+    assert "6 of 6: killed worker, training on 2 workers" in done.stderr
+    assert re.match("resumed at step (15|30);", rows(done.stdout)["killed worker"][1])
     assert list(tmp_path.glob("paceline-*")) == []
 
 
@@ -67,6 +73,7 @@ def test_bad_network_setting_fails_all_reduce_and_keeps_logs(tmp_path: Path) -> 
     assert findings["AllReduce run"][0] == "FAILED"
     assert "missing0" in findings["AllReduce run"][1]
     assert findings["Synchronous"][0] == "ok"
+    assert findings["DDP"] == ("warning", "not tested, because AllReduce failed")
     (log,) = tmp_path.glob("paceline-doctor-*/logs/worker-0.log")
     assert str(log.parent) in done.stderr
 
@@ -114,6 +121,15 @@ def test_rdma_check_reports_library_and_memory_limit(has_library: bool, locked: 
     assert text in machine.check_rdma(has_library, locked).detail
 
 
+@pytest.mark.parametrize(
+    ("pod", "is_shared", "visible"),
+    [("4,5,6", False, "4,5"), ("0,0", False, None), ("0,1", True, None), ("", False, None)],
+)
+def test_local_runs_in_a_pod_get_two_of_its_gpus(pod: str, is_shared: bool, visible: str | None) -> None:
+    variables = pod_gpus(launch(Role.WORKER, shares_gpu=is_shared), {"PACELINE_POD_DEVICES": pod})
+    assert variables.get("CUDA_VISIBLE_DEVICES") == visible
+
+
 @pytest.mark.parametrize("named", [None, {"worker": 0}])
 def test_wrong_straggler_verdict_fails_the_check(named: Any) -> None:
     assert local_runs.check_straggler("mode", named).result is Result.FAILED
@@ -140,4 +156,4 @@ def test_doctor_passes_on_the_simulated_device() -> None:
     findings = rows(done.stdout)
     assert_passed(findings, MACHINE + TRAININGS)
     assert "simccl" in findings["collectives"][1]
-    assert "(sim)" in findings["LocalSteps"][1]
+    assert all("(sim)" in findings[check][1] for check in ("LocalSteps", "DDP", "FSDP2", "killed worker"))

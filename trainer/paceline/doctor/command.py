@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 
 from paceline import startup
@@ -9,7 +10,7 @@ from paceline.doctor import local_runs
 from paceline.doctor.findings import Finding, Result, table, verdict
 from paceline.launcher.run_processes import gpus
 from paceline.terminal import standard_streams
-from paceline_core import command_variables
+from paceline_core import command_variables, devices
 from paceline_core.errors import SpecError
 from paceline_core.launch import Launch, Role
 from paceline_core.modes import WITHOUT_SERVERS
@@ -41,11 +42,17 @@ class Examination:
         self.show(f"  {finding.check}: {finding.result}")
 
     def check_this_machine(self, workers: int, checks_machine: bool) -> None:
-        """Train in each mode, with processes on this machine."""
-        for number, mode in enumerate(local_runs.CHECKED_MODES, start=1):
-            self.show(f"{number} of {len(local_runs.CHECKED_MODES)}: training with {mode.name} on {workers} workers")
-            folder = local_runs.check_mode(mode, workers, checks_machine and mode.ring, self.add)
+        """Make each training, with processes on this machine."""
+        has_ring_failed = False
+        for number, training in enumerate(local_runs.TRAININGS, start=1):
+            self.show(f"{number} of {len(local_runs.TRAININGS)}: {training.name}, training on {workers} workers")
+            if has_ring_failed and training.mode.ring:  # It would wait for the same timeout.
+                self.add(Finding(training.name, Result.WARNING, f"not tested, because {local_runs.RING.name} failed"))
+                continue
+            is_first = training is local_runs.RING
+            folder = local_runs.check(training, workers, checks_machine and is_first, self.add)
             if folder is not None:
+                has_ring_failed |= is_first
                 self.show(f"  its logs are in {folder / 'logs'}")
 
     def check_cluster(self, launch: Launch) -> None:
@@ -53,16 +60,25 @@ class Examination:
         from paceline.doctor.worker import examine  # Imported late, because it needs torch.
 
         self.show(f"checking the {launch.world_size} workers of {launch.training}")
-        across = f"{launch.spec.mode} across pods"
         try:
             for finding in examine(launch, checks_machine=True):
-                self.add(replace(finding, check=across) if finding.check == launch.spec.mode else finding)
+                is_training = finding.check.startswith(launch.spec.mode)
+                self.add(replace(finding, check=f"{finding.check} across pods") if is_training else finding)
         except Exception as error:
             self.add(verdict("run across pods", False, f"{type(error).__name__}: {error}"))
             raise  # The training's status then names it too.
         if launch.ordinal == 0:
+            os.environ.update(pod_gpus(launch, os.environ))
             _forget_worker_variables()
             self.check_this_machine(LEAST_WORKERS, checks_machine=False)
+
+
+def pod_gpus(launch: Launch, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that give each worker of a local run one of the pod's GPUs, if it has enough."""
+    own = list(dict.fromkeys(filter(None, environment.get(devices.POD_DEVICES, "").split(","))))
+    if launch.shares_gpu or len(own) < LEAST_WORKERS:
+        return {}
+    return {devices.CUDA_DEVICES: ",".join(own[:LEAST_WORKERS])}
 
 
 def _forget_worker_variables() -> None:

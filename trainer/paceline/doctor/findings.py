@@ -11,6 +11,10 @@ from paceline_core.number_ranges import ranges
 
 MARKER = "paceline-doctor: "  # The start of a line of output that holds a finding.
 LONGEST = 600  # Characters in a cell.
+# The checks that are made with torch's own process group, each in a run of its own.
+DDP = "DDP"
+FSDP2 = "FSDP2"
+KILLED = "killed worker"
 
 
 class Result(StrEnum):

@@ -1,15 +1,16 @@
-"""Run the doctor's script on this machine, once in each kind of update mode."""
+"""Run the doctor's script on this machine, once in each kind of update mode and for each further check."""
 
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from paceline import manifest
-from paceline.doctor.findings import Finding, verdict
+from paceline.doctor.findings import DDP, FSDP2, KILLED, Finding, verdict
 from paceline.launcher.preflight import Request
 from paceline.launcher.run import run
 from paceline_core.modes import MODES, Mode
@@ -18,11 +19,30 @@ from paceline_core.strategies import STRATEGIES
 
 SLOWED = 1  # The rank of the worker whose device is slowed.
 WAIT_SECONDS = 120  # A broken network or driver shows as a wait, which this ends.
+BUCKET_MIB = 0.004  # The doctor's small model then has several buckets.
+CHECKPOINT_STEPS = 15
+
+
+@dataclass(frozen=True)
+class Training:
+    """One of the doctor's runs. `trial` names a training with torch's own process group."""
+
+    mode: Mode
+    trial: str | None = None
+
+    @property
+    def name(self) -> str:
+        """Return the name of its check."""
+        return self.trial or self.mode.name
+
+
+RING = Training(next(mode for mode in MODES.values() if mode.ring))
 # The ring comes first, since its run also checks the machine.
-CHECKED_MODES = (
-    next(mode for mode in MODES.values() if mode.ring),
-    next(mode for mode in MODES.values() if not mode.ring and mode.knobs.local is None and mode.knobs.waits_for_all),
-    next(mode for mode in MODES.values() if mode.knobs.local is not None),
+TRAININGS = (
+    RING,
+    Training(next(m for m in MODES.values() if not m.ring and m.knobs.local is None and m.knobs.waits_for_all)),
+    Training(next(mode for mode in MODES.values() if mode.knobs.local is not None)),
+    *(Training(RING.mode, trial) for trial in (DDP, FSDP2, KILLED)),
 )
 
 
@@ -61,11 +81,11 @@ class Collector:
         self.ending = result
 
 
-def check_mode(mode: Mode, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
-    """Train in one mode. Return the folder of a run that failed; others are removed. Raises KeyboardInterrupt."""
-    is_slowed = mode.knobs.local is None
+def check(training: Training, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
+    """Make one run. Return the folder of a run that failed; others are removed. Raises KeyboardInterrupt."""
+    is_slowed = training.mode.knobs.local is None and training.trial is None
     arguments = [*(["--machine"] if checks_machine else []), *([f"--slowed={SLOWED}"] if is_slowed else [])]
-    text = yaml.safe_dump(_manifest(mode, workers, arguments))
+    text = yaml.safe_dump(_manifest(training, workers, arguments))
     collector = Collector(found)
     with tempfile.TemporaryDirectory(prefix="paceline-doctor-") as name:
         file = Path(name, "doctor.yaml")
@@ -74,31 +94,37 @@ def check_mode(mode: Mode, workers: int, checks_machine: bool, found: Callable[[
         if code and not collector.error:
             raise KeyboardInterrupt
         if code:
-            found(verdict(f"{mode.name} run", False, collector.error))
+            found(verdict(f"{training.name} run", False, collector.error))
             return folder.rename(tempfile.mkdtemp(prefix="paceline-doctor-"))
     if is_slowed:
-        found(check_straggler(mode.name, collector.ending["verdict"]))
+        found(check_straggler(training.name, collector.ending["verdict"]))
     return None
 
 
 def check_straggler(mode: str, named: Mapping[str, Any] | None) -> Finding:
     """Check that a run's verdict names the slowed worker."""
-    check = f"{mode} straggler"
+    name = f"{mode} straggler"
     if named is None or named["worker"] != SLOWED:
         other = "nobody" if named is None else f"worker-{named['worker']}"
-        return verdict(check, False, f"worker-{SLOWED} was slowed, but {other} is named; is the machine busy?")
+        return verdict(name, False, f"worker-{SLOWED} was slowed, but {other} is named; is the machine busy?")
     lag = f"{named['lag_seconds'] * 1e3:.0f} ms per step"
-    return verdict(check, True, f"the slowed device of worker-{SLOWED} is named: {lag}, cause: {named['cause']}")
+    return verdict(name, True, f"the slowed device of worker-{SLOWED} is named: {lag}, cause: {named['cause']}")
 
 
-def _manifest(mode: Mode, workers: int, arguments: list[str]) -> dict[str, Any]:
+def _manifest(training: Training, workers: int, arguments: list[str]) -> dict[str, Any]:
+    mode = training.mode
+    if training.trial is not None:
+        arguments = [*arguments, f"--trial={training.trial}"]
     container = {"name": "trainer", "command": [sys.executable, "-P", "-m", "paceline.doctor.worker", *arguments]}
     spec: dict[str, Any] = {
         "topology": next(str(topology) for topology in Topology if is_ring(topology) == mode.ring),
         "workers": {"replicas": workers, "template": {"spec": {"containers": [container]}}},
-        "gradients": {"timeoutSeconds": WAIT_SECONDS},
+        "gradients": {"timeoutSeconds": WAIT_SECONDS, "bucketMib": BUCKET_MIB},
         "runPolicy": {"backoffLimit": 0, "startTimeoutSeconds": WAIT_SECONDS},
     }
+    if training.trial == KILLED:
+        spec["checkpoint"] = {"everySteps": CHECKPOINT_STEPS}
+        spec["runPolicy"]["backoffLimit"] = 1
     if not mode.ring:
         # With one local step of SGD, the mean of the workers' weights equals a step on their mean gradient.
         settings = {} if mode.knobs.local is None else {STRATEGIES[mode.name].field: {"steps": 1}}

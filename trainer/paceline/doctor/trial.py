@@ -2,11 +2,14 @@
 
 import math
 import time
+from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import nn
 
 import paceline
+from paceline._torch.sharding import is_dtensor
 from paceline.doctor.findings import Finding, verdict
 from paceline.doctor.machine import synchronize
 
@@ -14,8 +17,9 @@ STEPS = 40  # Twice the rounds that a straggler verdict needs.
 FEATURES = 32
 WIDTH = 64
 BATCH_SIZE = 8  # Per worker.
-LEARNING_RATE = 0.05
-TOLERANCE = 0.01  # The allowed distance from the reference, as a fraction of how far training moves the weights.
+LEARNING_RATE = 1.0  # Updates are then large beside the rounding of bfloat16.
+# The allowed distance from the reference, as a fraction of how far training moves the weights.
+TOLERANCES = {torch.float32: 0.01, torch.bfloat16: 0.05}
 SLOW_SECONDS = 0.08  # The device time that a slowed worker adds to each step.
 PRODUCT_SECONDS = 0.005  # A matrix product should take this long, so that few of them are queued.
 SIZES = (256, 512, 1024, 2048, 4096)
@@ -46,32 +50,37 @@ class DeviceLoad:
 
 
 class Trial:
-    """One worker's part in the training. The constructor joins the other workers."""
+    """One worker's part in a training. The caller distributes or wraps `model`, trains it, and asks for the verdict."""
 
-    def __init__(self, device: torch.device, is_slowed: bool) -> None:
+    def __init__(self, device: torch.device, dtype: torch.dtype = torch.float32, steps: int = STEPS) -> None:
         self._device = device
-        self._model = _network().to(device)
-        if is_slowed:
-            self._model[1].register_forward_hook(DeviceLoad(device).queue)
-        self._optimizer = torch.optim.SGD(self._model.parameters(), lr=LEARNING_RATE)
-        paceline.distribute(self._model, self._optimizer, total_steps=STEPS)
+        self._dtype = dtype
+        self.model = _network().to(device, dtype)
+        shape = (steps, paceline.world_size(), BATCH_SIZE, FEATURES)
+        self.data = torch.randn(shape, generator=torch.Generator().manual_seed(1), dtype=torch.float32, device="cpu")
 
-    def train(self, check: str) -> Finding:
-        """Train, and compare every worker's weights with those of one process that trains on all data on the CPU."""
-        shape = (STEPS, paceline.world_size(), BATCH_SIZE, FEATURES)
-        data = torch.randn(shape, generator=torch.Generator().manual_seed(1), dtype=torch.float32, device="cpu")
-        for batch in data[:, paceline.rank()].to(self._device):
-            self._optimizer.zero_grad()
-            _loss(self._model, batch).backward()
-            self._optimizer.step()
-        reference = _weights(_train_alone(data))
-        distance = (_weights(self._model) - reference).norm() / (_weights(_network()) - reference).norm()
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Create the model's optimizer."""
+        return torch.optim.SGD(self.model.parameters(), lr=LEARNING_RATE)
+
+    def train(self, model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor] = ()) -> None:
+        """Make a step on each batch, by default on this worker's part of `data`."""
+        for batch in batches or self.data[:, paceline.rank()].to(self._device):
+            optimizer.zero_grad()
+            _loss(model, batch.to(self._device, self._dtype)).backward()
+            optimizer.step()
+
+    def compare(self, check: str) -> Finding:
+        """Compare every worker's weights with those of one process that trains on all data on the CPU."""
+        reference = _weights(_train_alone(self.data))
+        distance = (_weights(self.model) - reference).norm() / (_weights(_network()) - reference).norm()
         worst = max(paceline.all_gather(float(distance.nan_to_num(math.inf, math.inf))))
+        limit = TOLERANCES[self._dtype]
         detail = (
-            f"{STEPS} steps on {paceline.world_size()} workers ({self._device.type}) differ from one process on the "
-            f"CPU by {worst:.1e}; the limit is {TOLERANCE}"
+            f"{len(self.data)} steps on {paceline.world_size()} workers ({self._device.type}) differ from one process "
+            f"on the CPU by {worst:.1e}; the limit is {limit}"
         )
-        return verdict(check, worst <= TOLERANCE, detail)
+        return verdict(check, worst <= limit, detail)
 
 
 def _network() -> nn.Sequential:
@@ -95,4 +104,6 @@ def _train_alone(data: torch.Tensor) -> nn.Module:
 
 
 def _weights(model: nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.detach().cpu().flatten() for parameter in model.parameters()])
+    parameters: list[Any] = [parameter.detach() for parameter in model.parameters()]
+    whole = [each.full_tensor() if is_dtensor(each) else each for each in parameters]
+    return torch.cat([each.to("cpu", torch.float32).flatten() for each in whole])

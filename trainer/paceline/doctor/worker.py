@@ -4,11 +4,15 @@ import argparse
 import os
 from collections.abc import Iterator
 
+import torch
+
 import paceline
-from paceline.doctor import collectives, machine
+from paceline.doctor import collectives, machine, torch_trials
 from paceline.doctor.findings import Finding, merged
-from paceline.doctor.trial import Trial
+from paceline.doctor.trial import DeviceLoad, Trial
 from paceline_core.launch import Launch
+
+HALF_STEPS = 10  # In bfloat16.
 
 
 def examine(launch: Launch, checks_machine: bool, slowed: int | None = None) -> Iterator[Finding]:
@@ -17,8 +21,15 @@ def examine(launch: Launch, checks_machine: bool, slowed: int | None = None) -> 
     if checks_machine:
         by_worker = paceline.all_gather([finding.to_line() for finding in machine.check(device)])
         yield from merged([list(filter(None, map(Finding.from_line, lines))) for lines in by_worker])
-    trial = Trial(device, is_slowed=launch.ordinal == slowed)
-    yield trial.train(launch.spec.mode)
+    load = DeviceLoad(device) if launch.ordinal == slowed else None
+    trials = {launch.spec.mode: Trial(device)}
+    if launch.spec.knobs.local is None:
+        trials[f"{launch.spec.mode} bfloat16"] = Trial(device, torch.bfloat16, HALF_STEPS)
+    for check, trial in trials.items():
+        if load is not None:
+            trial.model[1].register_forward_hook(load.queue)
+        trial.train(*paceline.distribute(trial.model, trial.optimizer()))
+        yield trial.compare(check)
     if checks_machine and launch.spec.ring and launch.world_size > 1:
         yield from collectives.check(device, launch.shares_gpu)
 
@@ -28,11 +39,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--machine", action="store_true", help="also check the devices and the collectives")
     parser.add_argument("--slowed", type=int, metavar="RANK", help="the worker whose device gets extra work")
+    parser.add_argument("--trial", choices=torch_trials.TRIALS, help="train with torch's own process group instead")
     options = parser.parse_args()
     launch = Launch.from_environment(os.environ)
     if launch is None:
         parser.error("this script is started by `paceline doctor`")
-    for finding in examine(launch, options.machine, options.slowed):
+    if options.trial:
+        findings = iter([torch_trials.run(options.trial, launch)])
+    else:
+        findings = examine(launch, options.machine, options.slowed)
+    for finding in findings:
         if launch.ordinal == 0:
             print(finding.to_line())
 
