@@ -9,6 +9,7 @@ import torch
 from paceline._torch import compat
 
 FEATURE = "a sharded model"
+GLOO_AVERAGES = "2.16"  # The oldest torch in which gloo's reduce-scatter is known to average. In 2.8 it does not.
 # The levels that activation checkpointing and torch.compile add to the names of a model's tensors.
 WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod")
 
@@ -37,6 +38,13 @@ def reshard(model: torch.nn.Module) -> None:
     """Put the sharded parameters back into a model. FSDP2 leaves whole ones there after a lone forward pass."""
     for module in fsdp_modules(model):
         module.reshard()
+
+
+def correct_gloo_means(model: torch.nn.Module) -> None:
+    """Make FSDP2 sum and then divide on CPUs, if this torch's gloo may answer a request for a mean with the sum."""
+    if torch.__version__ < GLOO_AVERAGES and all(mesh.device_type == "cpu" for mesh in fsdp_meshes(model)):
+        for module in fsdp_modules(model):
+            module.set_force_sum_reduction_for_comms(True)
 
 
 def uses_fsdp1(model: torch.nn.Module) -> bool:

@@ -104,6 +104,7 @@ class ShardedBackend(TrainingBackend):
         if any(group.optimizer is optimizer for group in self._groups):
             raise UsageError(ALREADY_DISTRIBUTED)
         setup.check_model(model, optimizer)
+        sharding.correct_gloo_means(model)
         if data_parallel_ranks(model, launch.ordinal, launch.world_size) != self._data_ranks:
             raise UsageError(OTHER_MESH)
         if model not in self._models:
