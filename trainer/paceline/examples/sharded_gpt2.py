@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader
+from torch.distributed.checkpoint.state_dict_loader import load as load_shards
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -50,10 +51,10 @@ def sharded_model(name: str, device: torch.device) -> tuple[Any, Any]:
         fully_shard(module, mesh=mesh)
     model.to_empty(device=device)
 
-    reader = dcp.HuggingFaceStorageReader(folder)
+    reader = HuggingFaceStorageReader(folder)
     has_head = "transformer.wte.weight" in reader.read_metadata().state_dict_metadata
     shards = model.transformer.state_dict(prefix="transformer." if has_head else "")
-    dcp.load(shards, storage_reader=reader)
+    load_shards(shards, storage_reader=reader)
     return model, AutoTokenizer.from_pretrained(folder)
 
 
