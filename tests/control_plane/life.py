@@ -1,6 +1,7 @@
 """Drives a training through its whole lifecycle, one stage after another, as users, nodes and scripts would."""
 
 import asyncio
+import json
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -157,7 +158,8 @@ class Life:
             owned[folder.rpartition("/")[2]] = len(await self.owned(folder))
         begun = filter(self._is_own, self.kubelet.begun.values())
         names = Counter((pod["metadata"]["name"], labels_of(pod)[labels.ATTEMPT]) for pod in begun)
-        return Outcome(without_times(await self.status()), owned, dict(names))
+        status = json.dumps(await self.status()).replace(self.namespace, "NAMESPACE")  # A failure's message names it.
+        return Outcome(without_times(json.loads(status)), owned, dict(names))
 
     async def status(self) -> Object:
         """The training's."""
