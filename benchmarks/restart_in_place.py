@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.cluster.conftest import API, IMAGE, Trainings, temporary_namespace, training, wait_for
 
-REPEATS = 3
+REPEATS = 2
 INIT_SECONDS = 30
 NAME = "restart"
 STRATEGIES = ("InPlace", "Recreate")
