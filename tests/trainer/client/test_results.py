@@ -77,7 +77,8 @@ def test_download_joins_a_sharded_model_once_all_workers_have_saved(run_pod, tmp
     for rank, chunk in enumerate(whole.chunk(2, dim=1)):
         placement = sharded_weights.Placement((0, 3 * rank), (3, 5), ("embedding", "head"))
         path = tmp_path / f"pod-{rank}/weights" / weight_files.worker_file(rank)
-        save_file({"embedding": chunk.contiguous()}, path, sharded_weights.metadata({"embedding": placement}))
+        metadata = sharded_weights.metadata({"embedding": placement}) | {sharded_weights.WORKERS: "2"}
+        save_file({"embedding": chunk.contiguous()}, path, metadata)
     assert pods[0].save() == 0
     with pytest.raises(SpecError, match="worker-1 has saved no results"):
         download(tmp_path)

@@ -30,6 +30,7 @@ from paceline.integrations.transformers import Trainer
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
 
 model = GPT2LMHeadModel(GPT2Config(vocab_size=37, n_positions=8, n_embd=12, n_layer=2, n_head=2))
+model.unused = torch.nn.Linear(12, 1)  # The second worker has two empty shards.
 rows = [{"input_ids": row, "labels": row} for row in torch.randint(37, (40, 8))]
 arguments = TrainingArguments(
     "out", use_cpu=True, max_steps=12, per_device_train_batch_size=2, gradient_accumulation_steps=2,

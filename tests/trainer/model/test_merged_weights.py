@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from paceline.checkpoint import weights
-from paceline.model import merged_weights, weight_files
+from paceline.model import merged_weights, sharded_weights, weight_files
 from paceline.model.signature import ITEM_BYTES
 from tests.support.trainer.merged_weights import written
 
@@ -74,6 +74,15 @@ def test_merge_needs_memory_for_only_a_few_tensors(tmp_path: Path) -> None:
     finally:
         tracemalloc.stop()
     assert peak < 0.25 * sum(parameter.nbytes for parameter in model.parameters())
+
+
+def test_missing_worker_of_a_sharded_model_is_reported(tmp_path: Path) -> None:
+    """The tensors of the other workers may look complete, because replicas take turns."""
+    metadata = sharded_weights.metadata({"bias": sharded_weights.Placement((0,), (2,), ("bias",))})
+    path = tmp_path / weight_files.worker_file(0)
+    weights.save({"bias": torch.ones(2)}, path, metadata | {sharded_weights.WORKERS: "2"})
+    with pytest.raises(ValueError, match="the weights of worker-1 are missing"):
+        merged_weights.merge(tmp_path)
 
 
 def test_missing_shard_is_reported(tmp_path: Path) -> None:

@@ -23,6 +23,8 @@ def random_states() -> dict[str, Any]:
     }
     if (device := torch.accelerator.current_accelerator()) is not None and (states := _device_states(device)):
         found[device.type] = states
+        if len(states) > 1:
+            found["device"] = devices.module(device).current_device()
     numpy: Any = sys.modules.get("numpy")
     if numpy is not None:
         kind, keys, *rest = numpy.random.get_state()
@@ -37,7 +39,7 @@ def set_random_states(saved: Mapping[str, Any]) -> None:
     version, words, gauss = saved["python"]
     random.setstate((version, tuple(_numbers(words)), gauss))
     if (device := torch.accelerator.current_accelerator()) is not None and device.type in saved:
-        _set_device_states(device, saved[device.type])
+        _set_device_states(device, saved[device.type], saved.get("device"))
     if "numpy" in saved:
         import numpy
 
@@ -64,12 +66,15 @@ def _device_states(device: torch.device) -> list[torch.Tensor]:
     return list(module.get_rng_state_all()) if module.is_initialized() and module.is_available() else []
 
 
-def _set_device_states(device: torch.device, states: Sequence[torch.Tensor]) -> None:
+def _set_device_states(device: torch.device, states: Sequence[torch.Tensor], used: int | None) -> None:
+    """Set each device's state. The current one gets that of the device that was `used`, perhaps by another worker."""
     module = devices.module(device)
     if not module.is_available():
         return
     if devices.has_streams(device):
         module.set_rng_state_all(states[: module.device_count()])
+        if used is not None:
+            module.set_rng_state(states[used])
     else:
         module.set_rng_state(states[0])
 

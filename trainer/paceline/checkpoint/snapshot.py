@@ -20,6 +20,7 @@ class WorkerSnapshot:
     rank: int | None = None
     world_size: int | None = None  # The number of workers that shared the data.
     learner_size: int = 1  # The number of processes that make the same steps.
+    data_ranks: list[int] | None = None  # For a sharded model, the workers that this one divides the data with.
 
     steps: list[int]
     local_steps: int = 0  # Steps of the script's own optimizer, if the servers count only rounds.
@@ -90,6 +91,7 @@ STORED_KEYS = {
     "rank": "worker",
     "world_size": "workers",
     "learner_size": "learner",
+    "data_ranks": "data_ranks",
     "steps": "numbers",
     "local_steps": "steps",
     "max_steps_per_batch": "most_steps",

@@ -147,7 +147,7 @@ class Download:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         for file in parts:
-            shutil.copyfile(self._staging / file.sha256, folder / Path(file.name).name)
+            _link_or_copy(self._staging / file.sha256, folder / Path(file.name).name)
         try:
             merged_weights.merge(folder)
         except (ValueError, KeyError, FileNotFoundError):
@@ -182,6 +182,15 @@ class _Pieces:
         """Read to the end, so that the stream's source can finish."""
         for _ in self._stream:
             pass
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """Give a file a second name, without using more disk space where the file system allows that."""
+    target.unlink(missing_ok=True)
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)
 
 
 def _is_part(file: ResultFile) -> bool:

@@ -449,8 +449,8 @@ def _check_division(sampler: Any, rank: int, world_size: int) -> None:
     if (sampler.rank, sampler.num_replicas) != (rank, world_size):
         raise UsageError(
             f"the loader's {type(sampler).__qualname__} is for rank {sampler.rank} of {sampler.num_replicas}, but "
-            f"this is worker {rank} of {world_size}; pass it paceline.rank() and paceline.world_size(), or remove it "
-            "and let paceline.shard() shard the samples"
+            f"this is worker {rank} of {world_size}; pass it paceline.rank() and paceline.world_size() (with tensor "
+            "parallelism, the data-parallel ones), or remove it and let paceline.shard() shard the samples"
         )
 
 

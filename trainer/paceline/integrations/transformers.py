@@ -106,10 +106,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return self._progress.restore_position() if self._progress.saved else position
 
     def _prepare_for_training(self, max_steps: int, loader: Any, resume_from_checkpoint: str | None) -> Any:
-        if self._progress is None or self._progress.saved is None:
+        if self._progress is None:
             return super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
-        prepared = super()._prepare_for_training(max_steps, loader, None)  # Paceline's checkpoint takes precedence.
-        self._progress.restore_schedule()
+        resumes = self._progress.saved is not None  # Paceline's checkpoint takes precedence.
+        parameters = [list(group["params"]) for group in self.optimizer.param_groups]
+        prepared = super()._prepare_for_training(max_steps, loader, None if resumes else resume_from_checkpoint)
+        if self.is_fsdp_enabled:  # Accelerate finds the parameters again by address, which all empty shards share.
+            for group, own in zip(self.optimizer.param_groups, parameters, strict=True):
+                group["params"] = own
+        if resumes:
+            self._progress.restore_schedule()
         return prepared
 
     def _run_epoch(self, **keywords: Any) -> None:

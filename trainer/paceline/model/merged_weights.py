@@ -71,7 +71,10 @@ def is_finite(data: bytes, dtype: str, allows_infinity: bool) -> bool:
 def _merge_workers(folder: Path) -> None:
     merged = []
     for model in takewhile(lambda number: (folder / worker_file(0, number)).exists(), count()):
-        parts = list(takewhile(Path.exists, (folder / worker_file(rank, model) for rank in count())))
+        workers = int(safetensors_files.contents(folder / worker_file(0, model))[1][sharded_weights.WORKERS])
+        parts = list(takewhile(Path.exists, (folder / worker_file(rank, model) for rank in range(workers))))
+        if len(parts) < workers:
+            raise ValueError(f"the weights of worker-{len(parts)} are missing")
         sharded_weights.join(parts, folder / file(model))
         merged += parts
     for part in merged:

@@ -17,6 +17,7 @@ from paceline.model.safetensors_files import StoredTensor
 from paceline.model.signature import ITEM_BYTES, TensorInfo
 
 PLACEMENTS = "DCP_SHARDING_INFO"
+WORKERS = "workers"  # In the metadata of final weights: the number of files.
 
 
 class Placement(msgspec.Struct, frozen=True):

@@ -87,6 +87,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         rank=loop.data_sets.rank,
         world_size=loop.data_sets.division.workers,
         learner_size=host.learner_size,
+        data_ranks=host.data_ranks,
         steps=[group.number for group in host.groups],
         local_steps=host.rounds.steps if host.rounds else 0,
         max_steps_per_batch=loop.max_steps_per_batch,
@@ -143,7 +144,7 @@ def apply_random_state(snapshot: WorkerSnapshot, script: ScriptState) -> None:
     else:
         is_own = data_sets.rank == snapshot.rank
     if not is_own:
-        reseed(data_sets.rank)
+        reseed(data_sets.replicas.index)
 
 
 def _changed(parameters: list[torch.Tensor], saved: list[torch.Tensor]) -> dict[int, torch.Tensor]:

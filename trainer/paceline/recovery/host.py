@@ -70,6 +70,7 @@ class ResumeHost:
     repair: Repair | None = None  # Set in a ring with a whole model.
     is_exact = True  # A resumed run must produce the same weights as an undisturbed one.
     learner_size = 1
+    data_ranks: list[int] | None = None  # As in WorkerSnapshot.
     saves_with_snapshot = False  # The weights are copied when the snapshot is, so it need not hold later changes.
     publishes_snapshots = False  # A lost worker is replaced alone, so snapshots are also needed between checkpoints.
     snapshots_untrained = False  # The backend's checkpoints lack changes to untrained tensors after the step.

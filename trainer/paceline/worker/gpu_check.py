@@ -44,7 +44,7 @@ class GpuCheck:
         """Warn if these parameters are on the CPU and nothing else, such as offloaded training, uses the GPU."""
         if not self._is_due:
             return
-        if all(parameter.is_cpu for parameter in parameters) and not _has_allocated():
+        if all(map(_computes_on_cpu, parameters)) and not _has_allocated():
             self.check_visible()
             advice = MOVE_IT if torch.accelerator.is_available() else "PyTorch sees none"
             script_warnings.warn(
@@ -61,6 +61,12 @@ class GpuCheck:
     def _stepped(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if self._is_due:
             self.check_used(trained_parameters(optimizer))
+
+
+def _computes_on_cpu(parameter: torch.Tensor) -> bool:
+    """Return True for a parameter on the CPU, unless it is a shard that FSDP2 has offloaded there."""
+    mesh = getattr(parameter, "device_mesh", None)
+    return parameter.is_cpu and (mesh is None or mesh.device_type == "cpu")
 
 
 def _has_allocated() -> bool:

@@ -182,6 +182,22 @@ at_step(4, check)
     assert all(tensor.isfinite().all() for tensor in load_file(outcome.folder / "weights.safetensors").values())
 
 
+def test_checkpoint_of_a_loop_without_batches_has_the_buffers_of_its_step(run, tmp_path):
+    loop = """
+import torch, paceline
+from torch.distributed.fsdp import fully_shard
+mesh = torch.distributed.device_mesh.init_device_mesh("cpu", (1,))
+model = fully_shard(torch.nn.BatchNorm1d(3), mesh=mesh)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
+for _ in range(6):
+    model(torch.randn(4, 3)).square().sum().backward()
+    optimizer.step()
+"""
+    outcome = run(loop, strategy="AllReduce", workers=1, **SETTINGS)
+    assert cli.main(["checkpoint", "export", str(outcome.folder / FIRST_CHECKPOINT), str(tmp_path / "weights")]) == 0
+    assert load_file(tmp_path / "weights")["num_batches_tracked"] == 4
+
+
 FEATURES = """
 import torch, paceline
 from torch import nn

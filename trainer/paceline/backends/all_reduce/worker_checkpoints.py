@@ -37,8 +37,9 @@ class WorkerCheckpoints:
     """One worker's checkpointing. `groups` grows with each call of paceline.distribute().
 
     A replacement `joins` the others instead of loading a checkpoint. `worker_is_waiting` is called when the coordinator
-    announces one. The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot
-    resume.
+    announces one. `choose_snapshot` gets this rank's snapshot in the checkpoint, and a function that reads any rank's.
+
+    The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot resume.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class WorkerCheckpoints:
         save_checks: SaveChecks,
         joins: bool = False,
         worker_is_waiting: Callable[[], None] = lambda: None,
+        choose_snapshot: Callable[[bytes, Callable[[int], bytes]], bytes] = lambda own, _: own,
     ) -> None:
         self._launch = launch = context.launch
         self._clock = context.telemetry.clock
@@ -67,7 +69,9 @@ class WorkerCheckpoints:
             folder_probe.check_shared(launch, store.get(folder_probe.KEY).decode())
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
         self.restored = None if joins else self._verified()
-        if self.restored or joins:
+        if self.restored:
+            resume.start(choose_snapshot(control.fetch_snapshot()[0], self.restored.worker_state))
+        elif joins:
             resume.start(control.fetch_snapshot()[0])
         framework = context.script.framework
         if framework is not None and resume.snapshot is not None:  # The model must match the saved tensors.

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -16,16 +15,15 @@ from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, TrainingBackend, WorkerContext
 from paceline.backends.native.waits import CollectiveWaits
-from paceline.backends.sharded import setup
+from paceline.backends.sharded import setup, snapshots
 from paceline.backends.sharded.layout import Layout, data_parallel_ranks
 from paceline.backends.sharded.optimizer import ShardedOptimizer
 from paceline.backends.sharded.state import ShardedState
 from paceline.checkpoint import weights
-from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.data.remainder import Division
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.model import weight_files
+from paceline.model import sharded_weights, weight_files
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -65,8 +63,8 @@ class ShardedBackend(TrainingBackend):
         setup.check_spec(launch)
         setup.check_model(model, optimizer)
         self._layout = Layout(launch.ordinal, launch.world_size)
-        self._data_ranks = data_parallel_ranks(model, launch.ordinal, launch.world_size)
-        division = Division(self._data_ranks.index(launch.ordinal), len(self._data_ranks))
+        self.data_ranks = ranks = data_parallel_ranks(model, launch.ordinal, launch.world_size)
+        division = Division(ranks.index(launch.ordinal), len(ranks))
         self.script.loop.data_sets.share_batches(division)
         self._groups: list[ShardedOptimizer] = []
         self.groups = self._groups
@@ -82,19 +80,25 @@ class ShardedBackend(TrainingBackend):
         observer = Observer(model, timed, telemetry.clock, telemetry.injected_delay, self._backward_started)
         if division.workers < launch.world_size:
             observer.inputs.stop()
-        if 0 not in self._data_ranks:
+        if 0 not in ranks:
             telemetry.machine.mark_repeating_batches()
         signature = describe(model, optimizer)
         self._member = RingMember(launch, observer, signature, telemetry, self._gradient_bytes, total_steps, store)
         store = self._member.store
         meet(launch, store)
         self._member.join(connections, device, dist.get_backend())
-        self._state = ShardedState(self._groups, self._layout, launch.ordinal)
+        self._state = ShardedState(self._groups, self._layout, launch.ordinal, self.script.loop)
         self._checkpoints = WorkerCheckpoints(
-            context, store, self.resume, self._member.control, self._groups, self._state, SaveChecks(store)
+            context,
+            store,
+            self.resume,
+            self._member.control,
+            self._groups,
+            self._state,
+            SaveChecks(store),
+            choose_snapshot=partial(snapshots.of_data_rank, rank=launch.ordinal, data_rank=division.index),
         )
         self._member.resume_after(self._checkpoints.step)
-        self._align_random_state(division)
         self._waits = CollectiveWaits(telemetry.clock, self._member.waiting, device)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
@@ -105,7 +109,7 @@ class ShardedBackend(TrainingBackend):
             raise UsageError(ALREADY_DISTRIBUTED)
         setup.check_model(model, optimizer)
         sharding.correct_gloo_means(model)
-        if data_parallel_ranks(model, launch.ordinal, launch.world_size) != self._data_ranks:
+        if data_parallel_ranks(model, launch.ordinal, launch.world_size) != self.data_ranks:
             raise UsageError(OTHER_MESH)
         if model not in self._models:
             self._models.append(model)
@@ -225,18 +229,6 @@ class ShardedBackend(TrainingBackend):
         if autograd.current_node() is None:  # The gradients were reduced during backward, so those waits are latency.
             self.telemetry.clock.gradients_reduced()
 
-    def _align_random_state(self, division: Division) -> None:
-        """After a change of the mesh, give workers with the same batches the same random state, as dropout needs."""
-        restored = self._checkpoints.restored
-        snapshot = self.resume.snapshot
-        if restored is None or snapshot is None or division.workers == self.launch.world_size:
-            return
-        saved_workers = restored.manifest.workers
-        if (saved_workers, snapshot.world_size) != (self.launch.world_size, division.workers):
-            source = WorkerSnapshot.decode(restored.worker_state(division.index * saved_workers // division.workers))
-            own = replace(snapshot, rank=self.launch.ordinal)
-            self.resume.start_from(replace(own, random=source.random, random_at_epoch_end=source.random_at_epoch_end))
-
     def _report_checksums(self) -> None:
         """Have the coordinator compare each chunk between the workers that hold it."""
         for index, group in enumerate(self._groups):
@@ -252,7 +244,8 @@ class ShardedBackend(TrainingBackend):
         if folder := weights.final_folder(launch, nbytes // launch.spec.workers.replicas):
             chunks, trained = self._state.weights(model)
             path = folder / weight_files.worker_file(launch.ordinal, index)
-            retry_on_full_disk(partial(weights.save, chunks.tensors, path, chunks.metadata()), lambda: False)
+            metadata = chunks.metadata() | {sharded_weights.WORKERS: str(launch.world_size)}
+            retry_on_full_disk(partial(weights.save, chunks.tensors, path, metadata), lambda: False)
             tensors = chunks.tensors.items()
             name = weights.first_not_finite(
                 ((name, each) for name, each in tensors if name in trained),

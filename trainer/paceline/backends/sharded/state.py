@@ -12,6 +12,7 @@ from paceline.backends.sharded.optimizer import ShardedOptimizer
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
+from paceline.data.loop_inference import LoopTracker
 from paceline.model.optimizer_state import is_kept_on_cpu
 from paceline.model.weight_checksum import checksums
 
@@ -29,14 +30,17 @@ class ShardedState:
     They are copied when the snapshot is captured, so that they include what the script changes after a step.
     """
 
-    def __init__(self, groups: Sequence[ShardedOptimizer], layout: Layout, rank: int) -> None:
+    def __init__(self, groups: Sequence[ShardedOptimizer], layout: Layout, rank: int, loop: LoopTracker) -> None:
         self._groups = groups
         self._layout = layout
         self._rank = rank
+        self._loop = loop
+        self._buffers: list[dict[str, torch.Tensor]] = []  # Per group, copies from the end of the checkpoint's step.
         self._loaded: dict[int, list[int]] = {}  # The checksums of each group that was loaded from a checkpoint.
 
     def checkpoint_due(self) -> None:
-        """Do nothing, because the copy is made with the snapshot."""
+        """Copy the buffers, because the snapshot may be captured only after the next forward pass."""
+        self._buffers = [{name: each.clone() for name, each in group.buffers().items()} for group in self._groups]
 
     def plan(self, group: ShardedOptimizer) -> None:
         """Work out this worker's chunks of a new group, while the process groups exist."""
@@ -45,7 +49,9 @@ class ShardedState:
 
     def take_parts(self) -> list[ShardPart | str]:
         """Copy this worker's chunks of each group, or return why that failed."""
-        return [part_writer.attempt(partial(self._part, number)) for number in range(len(self._groups))]
+        buffers = self._buffers if self._loop.has_gradients else [{} for _ in self._groups]
+        self._buffers = []
+        return [part_writer.attempt(partial(self._part, number, each)) for number, each in enumerate(buffers)]
 
     def weights(self, model: torch.nn.Module) -> tuple[Chunks, set[str]]:
         """Return this worker's chunks of a model, without copying those on the CPU, and the keys of trained ones."""
@@ -87,14 +93,15 @@ class ShardedState:
         held |= {name: Held(each, n) for n, (name, each) in enumerate(group.frozen.items()) if id(each) not in trained}
         return held | {name: Held(each, _own_unless_sharded(each, 0)) for name, each in group.buffers().items()}
 
-    def _part(self, number: int) -> ShardPart:
+    def _part(self, number: int, buffers: dict[str, torch.Tensor]) -> ShardPart:
         group = self._groups[number]
+        tensors = {name: Held(buffers.get(name, each), n) for name, (each, n) in self.model_tensors(group).items()}
         return ShardPart(
             step=sum(each.number for each in self._groups),
             pair=number,
             pairs=len(self._groups),
             version=group.number,
-            parameters=self._chunks(self.model_tensors(group), _state_dict_names(group), part_writer.copy),
+            parameters=self._chunks(tensors, _state_dict_names(group), part_writer.copy),
             optimizer=self._chunks(_state_tensors(group), {}, part_writer.copy),
             values={key: value for key, _, value in _state(group) if not isinstance(value, torch.Tensor)},
             trained=tuple(info.name for info in group.signature.parameters),

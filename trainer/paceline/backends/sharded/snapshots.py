@@ -1,0 +1,20 @@
+"""Choose the snapshot from which a worker of a sharded model resumes. The mesh may have changed."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from paceline.checkpoint.snapshot import WorkerSnapshot
+
+NOBODY = -1  # A worker that resumes from a snapshot of this rank gets other random numbers.
+
+
+def of_data_rank(fetched: bytes, state_of: Callable[[int], bytes], rank: int, data_rank: int) -> bytes:
+    """Return the snapshot of a worker that had this data-parallel rank. `fetched` is that of any worker.
+
+    Workers with the same batches thus get the same data position and random state, as their dropout needs.
+    """
+    ranks = WorkerSnapshot.decode(fetched).data_ranks if fetched else None
+    if not ranks:
+        return fetched
+    source = WorkerSnapshot.decode(state_of(ranks[min(data_rank, len(ranks) - 1)]))
+    return replace(source, rank=rank if data_rank < len(ranks) else NOBODY).encode()
