@@ -10,7 +10,7 @@ import pytest
 from tests.support.runs import manifest
 from tests.support.trainer.sharded import HOOKS, KILL
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # A test makes up to three runs.
 SETTINGS = {"checkpoint": {"everySteps": 4}}
 ALLOW_CPUS = """
 import accelerate, torch

@@ -16,7 +16,7 @@ from tests.support.trainer.preemption import gone_on
 from tests.support.trainer.restarts import ended, started
 from tests.support.trainer.sharded import HOOKS, KILL
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # A test makes up to three runs.
 LAYOUTS = sharded.LAYOUTS[1:]
 SETTINGS = {"checkpoint": {"everySteps": 4, "keep": 3}, "gradients": {"maxNorm": 0.2, "timeoutSeconds": 60}}
 FIRST_CHECKPOINT = "checkpoints/step-000000004"
