@@ -14,6 +14,7 @@ from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision
 from paceline_operator.decisions.in_place import ORDER_SECONDS
 from paceline_operator.decisions.node_records import NodeRecord
+from paceline_operator.decisions.observe import Trouble
 from paceline_operator.objects import labels, pods
 from tests.operator.builders import UID, Scene, a_spec, a_subject, built_pod
 from tests.support.operator_decide import VICTIM, names, settle
@@ -91,6 +92,7 @@ def test_each_crash_of_a_kept_pod_counts_once_and_strikes_its_node() -> None:
     scene.now += 10
     restart_all(scene)
     assert (scene.state.restarts, [node.strikes for node in scene.state.nodes]) == (1, [1])
+    scene.joined = True
     scene.exits("worker-1", 1)
     assert names(settle(scene)) == ["worker-1"], "its node is avoided now"
     assert (scene.state.restarts, [node.strikes for node in scene.state.nodes]) == (2, [2])
@@ -113,6 +115,13 @@ def test_unfit_pod_is_recreated_and_the_others_stay(change: Any) -> None:
     change(scene)
     decision = halt_all(scene)
     assert (decision.create, restarts(decision)) == (((Role.WORKER, 2),), ["ps-0", "worker-0", "worker-1"])
+
+
+def test_pods_are_recreated_if_a_script_cannot_start_again_in_its_pod() -> None:
+    scene = linked().exits("worker-1", 1)
+    restart_all(scene)
+    scene.exits("worker-2", 1, {"kind": "FileExistsError", "message": "out"})
+    assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
 
 
 def test_worker_that_the_training_lost_contact_with_is_recreated() -> None:
@@ -160,6 +169,12 @@ def test_survivors_may_save_with_a_pod_that_is_drained(more: dict[str, Any], aft
     scene.give_orders(decision)
     del scene.pods["worker-1"]
     assert stops(settle(scene)) == after
+
+
+def test_survivors_may_save_with_a_pod_that_a_taint_evicts() -> None:
+    scene = linked(2, **NCCL, checkpoint=SAVED)
+    scene.change("worker-1", terminating=scene.now + 30, taken=scene.now, disruption=Trouble("NodeLost", "a taint"))
+    assert stops(settle(scene)) == {"coordinator-0": 30, "worker-0": 30}
 
 
 def test_workers_get_their_whole_grace_to_rescue_a_replicated_shard() -> None:
@@ -219,6 +234,10 @@ def test_restarted_pod_gets_the_environment_of_a_new_one(role: Role) -> None:
     [
         ({}, {}, True),
         ({"restartStrategy": "Recreate"}, {}, False),
+        ({}, {"lifecycle": {"postStart": {"exec": {"command": ["mount-data"]}}}}, False),
+        ({}, {"lifecycle": {"preStop": {"exec": {"command": ["true"]}}}}, True),
+        ({}, {"livenessProbe": {"tcpSocket": {"port": 9090}}}, False),
+        ({}, {"ports": [{"containerPort": pods.LINK_PORT}]}, False),
         ({}, {"args": ["--run=$(PACELINE_TRAINING_ID)"]}, False),
         (
             {},
@@ -227,7 +246,7 @@ def test_restarted_pod_gets_the_environment_of_a_new_one(role: Role) -> None:
         ),
     ],
 )
-def test_pod_that_is_tied_to_one_attempt_takes_no_orders(
+def test_pod_that_a_restart_would_break_takes_no_orders(
     policy: dict[str, Any], container: dict[str, Any], takes_orders: bool
 ) -> None:
     raw = a_spec(runPolicy=policy)

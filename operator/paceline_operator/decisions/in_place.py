@@ -80,9 +80,17 @@ def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[P
     """Return those of the pods that belong to this failed attempt and can serve the next one, and the others."""
     if observed.spec.run_policy.restart_strategy is RestartStrategy.RECREATE or observed.scales:
         return [], list(pods)
+    if attempt == observed.state.attempt and not observed.state.joined and any(map(_has_failed_again, pods)):
+        return [], list(pods)  # The script may be unable to start beside the files of its last attempt.
     avoided = bad_nodes.avoided(observed)
     kept = {p.uid for p in pods if p.attempt == attempt and p.node not in avoided and _is_healthy(observed, p)}
     return [p for p in pods if p.uid in kept], [p for p in pods if p.uid not in kept]
+
+
+def _has_failed_again(pod: Pod) -> bool:
+    """Return True if a pod has restarted in place, and its processes have then failed by themselves."""
+    has_restarted = pod.order is not None and pod.order.action is Action.START and pod.order.time is not None
+    return has_restarted and pod.waits and pod.phase == "Failed" and not pod.halted
 
 
 def _is_healthy(observed: Observed, pod: Pod) -> bool:
@@ -132,10 +140,13 @@ def _workers_may_save(observed: Observed) -> bool:
     assert failure is not None, "only a failed attempt is stopped"
     if not spec.ring and spec.server.replication:
         return True  # They help to save a lost server's shard.
+    leaving = next((p for p in observed.pods if p.uid == failure.uid and p.phase == "Running"), None)
+    if leaving is not None and leaving.terminating is not None and not leaving.unreachable:
+        return True  # It has got SIGTERM, whatever the reason.
     if not failure.uid or pod_failures.kind(failure.reason) not in ANNOUNCED:
         return False
     # The pod that leaves stays until Paceline's checkpoint is complete. A script's own may take longer.
-    return spec.checkpoint is None or any(p.uid == failure.uid and p.phase == "Running" for p in observed.pods)
+    return spec.checkpoint is None or leaving is not None
 
 
 def _grace_seconds(spec: TrainingSpec, role: Role) -> float:

@@ -175,7 +175,12 @@ def _takes_orders(spec: TrainingSpec, template_spec: Mapping[str, Any]) -> bool:
     """Return True if pods with this spec can restart in place."""
     text = json.dumps(template_spec)
     is_tied = any(name in text for name in OF_ONE_ATTEMPT) or f'"{ORDERS_VOLUME}"' in text
-    return spec.run_policy.restart_strategy is RestartStrategy.IN_PLACE and not is_tied
+    containers = [*template_spec["containers"], *template_spec.get("initContainers", ())]
+    has_port = any(port.get("containerPort") == LINK_PORT for each in containers for port in each.get("ports", ()))
+    # A restart would kill what the hook has started, and the probe would fail while the processes start again.
+    main = (each for each in template_spec["containers"] if each["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER))
+    has_hooks = any("livenessProbe" in each or "postStart" in each.get("lifecycle", ()) for each in main)
+    return spec.run_policy.restart_strategy is RestartStrategy.IN_PLACE and not (is_tied or has_port or has_hooks)
 
 
 def _orders_volume() -> Object:
