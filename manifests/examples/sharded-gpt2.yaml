@@ -18,7 +18,7 @@ spec:
       spec:
         securityContext: {fsGroup: 1000} # so that the coordinator's user may write to the volume
         containers:
-          - name: coordinator
+          - name: server
             volumeMounts: [{name: checkpoints, mountPath: /tmp/checkpoints}]
         volumes:
           - name: checkpoints

@@ -84,7 +84,7 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     steps apply to all workers, and are taken from the lowest active rank. `optimizer.state_dict()` and
     `load_state_dict()` read and set the state of the whole training.
 
-    With topology AllReduce, the model may be sharded with FSDP2 or tensor parallelism. torch then reduces the
+    With ring all-reduce, the model may be sharded with FSDP2 or tensor parallelism. torch then reduces the
     gradients, and each worker holds and saves only its own shards.
 
     Args:
