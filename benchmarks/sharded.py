@@ -1,6 +1,6 @@
 """GPT-2 with FSDP2 and AdamW on 2 workers: Paceline with its checkpoints, beside torchrun with dcp.async_save.
 
-A step has 4 sequences of 128 tokens per worker. The two trainings take turns of 4 steps, and save after the third.
+A step has 2 sequences of 128 tokens per worker. The two trainings take turns of 4 steps, and save after the third.
 `step` is the mean of the first three, without the pause, and `step while saving` the fourth. The pause is what a save
 adds to the time from the start of an update to the next batch. Each turn waits for its checkpoint.
 """
@@ -18,7 +18,7 @@ from typing import TextIO
 
 from benchmarks.runs import environment, launched
 
-REPEATS = 5
+REPEATS = 3
 WORKERS = 2
 SCRIPT = """
 import json, os, resource, socket, time, torch
@@ -44,9 +44,9 @@ data = torch.randint(50257, (1000, 128))
 if is_paceline:
     import paceline
     model, optimizer = paceline.distribute(model, optimizer)
-    batches = iter(paceline.shard(torch.utils.data.DataLoader(data, 4)))
+    batches = iter(paceline.shard(torch.utils.data.DataLoader(data, 2)))
 else:
-    batches = iter(torch.utils.data.DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data)))
+    batches = iter(torch.utils.data.DataLoader(data, 2, sampler=torch.utils.data.DistributedSampler(data)))
     saving_group = dist.new_group()  # The background thread's collectives must not mix with the model's.
 batch, step, saving = next(batches), 0, None
 
