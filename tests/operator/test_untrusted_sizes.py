@@ -88,8 +88,8 @@ def test_invalid_responses_back_off_and_are_logged_once(
 def test_large_trainings_are_polled_serially_per_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     polled, may_answer = list[str](), asyncio.Event()
 
-    async def slow(_session: object, pod: Any) -> bytes:
-        polled.append(pod.uid)
+    async def slow(_session: object, target: Any) -> bytes:
+        polled.append(target.ip)
         await may_answer.wait()
         return json.dumps(answer(10)).encode()
 
@@ -97,7 +97,7 @@ def test_large_trainings_are_polled_serially_per_namespace(monkeypatch: pytest.M
         poller = StatusPoller(1.0, lambda _: None)
         claims = {"a/first": CLAIMED, "a/second": CLAIMED, "a/small": 2, "b/other": CLAIMED}
         for name, workers in claims.items():
-            poller.follow(Key(*name.split("/")), Pod(**vars(SERVER) | {"uid": name}), workers)
+            poller.follow(Key(*name.split("/")), Pod(**vars(SERVER) | {"ip": name}), workers)
         answers = asyncio.gather(*(poller.poll_first(Key(*name.split("/"))) for name in claims))
         while "b/other" not in polled:
             await asyncio.sleep(0)
