@@ -279,4 +279,4 @@ def test_grad_scaler_norm_is_reported_unscaled(found_inf: float, expected: float
     parameter.grad, optimizer = torch.full((1,), 8.0), torch.optim.SGD([parameter], lr=0.1)
     optimizer.grad_scale, optimizer.found_inf = torch.tensor(4.0), torch.tensor(found_inf)
     records.sample_norm([parameter], optimizer)
-    assert (None if records._norm is None else records._norm.item()) == expected
+    assert (None if records._norm is None else float(records._norm)) == expected
