@@ -43,7 +43,7 @@ class Message(BaseModel):
 
 
 class Action(StrEnum):
-    """What an order tells the entrypoint to do."""
+    """The action that an order requests from the entrypoint."""
 
     START = "start"
     STOP = "stop"

@@ -16,7 +16,7 @@ class CleanPodPolicy(StrEnum):
 
 
 class RestartStrategy(StrEnum):
-    """What a full restart does with the pods that are healthy."""
+    """The choice between keeping and recreating healthy pods in a full restart."""
 
     IN_PLACE = "InPlace"
     RECREATE = "Recreate"

@@ -39,7 +39,7 @@ log = logging.getLogger("paceline.operator")
 
 @dataclass(frozen=True)
 class Links:
-    """What the entrypoints of one training have reported, by pod UID."""
+    """The latest reports from the entrypoints of one training, by pod UID."""
 
     reports: Mapping[str, Received] = field(default_factory=dict)  # A report outlives its connection.
     linked: frozenset[str] = frozenset()

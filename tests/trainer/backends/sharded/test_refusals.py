@@ -1,4 +1,4 @@
-"""What a sharded model cannot do is refused with the cure, before it harms a training."""
+"""Unsupported uses of a sharded model are refused early, with a message that gives the fix."""
 
 import pytest
 import torch
