@@ -11,7 +11,7 @@ from paceline_core.timeouts import Timeouts
 from tests.support.runs import Run, manifest
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
 from tests.support.trainer.preemption import gone_on, told_at
-from tests.support.trainer.restarts import ended, killed_when, started, steps_of
+from tests.support.trainer.restarts import ended, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 TRAINED = """
@@ -63,6 +63,26 @@ for x, y in data:
     loss.backward()
     optimizer.step()
     paceline.report(loss=loss)
+"""
+# No fixed step is sure to be within a round, because a worker that falls behind the quorum ends its round early.
+KILL_MID_ROUND = """
+import json, os, pathlib, signal, time, urllib.request, paceline
+unmerged = 0
+
+def kept_step():
+    endpoints = json.loads(pathlib.Path(os.environ["PACELINE_OUTPUT"], "endpoints.json").read_text())
+    with urllib.request.urlopen(endpoints["status"]) as response:
+        return json.load(response)["workers"][0]["kept_step"]
+
+def kill_mid_round():
+    global unmerged
+    (exchange,) = paceline._training().backend.exchanges
+    unmerged = unmerged + 1 if exchange.is_between else 0
+    if paceline.rank() == 0 and seen >= 35 and unmerged and not os.path.exists("unmerged"):
+        while SAVES and kept_step() != exchange.number:  # The last exchange's snapshot is sent in the background.
+            time.sleep(0.02)
+        pathlib.Path("unmerged").write_text(str(unmerged))
+        os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
@@ -126,9 +146,8 @@ def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path, saves: bool) ->
     document = manifest(["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), **more)
     if not saves:
         document["spec"]["parameterServer"]["localSteps"]["updates"] = 12
-    runner = started(tmp_path, document, shared(3600, 1 if saves else 100))
-    killed_when(runner, "worker-0", lambda: steps_of(tmp_path, 0) >= 35)
-    outcome = ended(runner, tmp_path)
+    script = shared(3600, 1 if saves else 100).replace("file=file)\n", "file=file)\n        kill_mid_round()\n")
+    outcome = ended(started(tmp_path, document, KILL_MID_ROUND.replace("SAVES", str(saves)) + script), tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-0", True)]
     assert outcome.result["version"] >= 12
@@ -136,7 +155,9 @@ def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path, saves: bool) ->
     if saves:
         batches = (tmp_path / "seen-0").read_text().splitlines()
         assert len(set(batches)) == 120, "every batch was trained with"
-        assert 120 < len(batches) <= 131, "what was not exchanged was made again"
+        unmerged = int((tmp_path / "unmerged").read_text())
+        assert 0 < unmerged < 10
+        assert len(batches) == 120 + unmerged, "exactly the unmerged steps were repeated"
 
 
 def test_nonfinite_round_is_dropped_and_worker_continues(run: Run) -> None:
