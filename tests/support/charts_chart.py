@@ -26,7 +26,7 @@ def files(
 
 def render(values: dict[str, Any] | None = None, kinds: Sequence[str] = MONITORING) -> list[dict[str, Any]]:
     texts = [text for name, text in sorted(files(values, kinds).items()) if name.endswith(".yaml")]
-    return [d for text in texts for d in yaml.safe_load_all(text) if d]
+    return [d for text in texts for d in yaml.load_all(text, yaml.CSafeLoader) if d]
 
 
 def of_kind(objects: list[dict[str, Any]], kind: str) -> list[dict[str, Any]]:
