@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from kubernetes.aio import client
 
+from paceline_credentials import Authority
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.persisted_state import exact, text
 from paceline_operator.decisions.training_answer import TrainingProgress
@@ -30,6 +31,8 @@ from tests.operator.builders import a_spec
 
 KEY = Key("team", "digits")
 TIME = text(time.time() - 100)  # when the kubelet did what it did, for all tests
+# A client without a CA loads all of the system's, even for plain HTTP, which costs more CPU time than most tests.
+UNUSED_CA = Authority("unused").pem.decode()
 Object = dict[str, Any]
 
 
@@ -322,8 +325,10 @@ async def serving_at(handle: Callable[[web.Request], Awaitable[web.StreamRespons
     if socket.has_dualstack_ipv6():
         await web.TCPSite(runner, "::1", port).start()
     own, status_poller.METRICS_PORT = status_poller.METRICS_PORT, port
+    configuration = client.Configuration(host=f"http://127.0.0.1:{port}")
+    configuration.ca_cert_data = UNUSED_CA
     try:
-        async with client.ApiClient(client.Configuration(host=f"http://127.0.0.1:{port}")) as api_client:
+        async with client.ApiClient(configuration) as api_client:
             yield api_client
     finally:
         status_poller.METRICS_PORT = own
