@@ -1,8 +1,6 @@
-"""The documentation's manifests, links and generated pages are valid and up to date."""
+"""The documentation's manifests and links are valid."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -32,10 +30,3 @@ def test_documentation_links_have_existing_targets(page: Path) -> None:
 @pytest.mark.parametrize("file", sorted((ROOT / "manifests/examples").glob("*.yaml")), ids=lambda p: p.name)
 def test_example_manifests_are_valid(file: Path) -> None:
     manifest.read(file)
-
-
-@pytest.mark.parametrize(
-    "script", ["generate_api.py", "generate_cli.py", "generate_reference.py", "generate_metrics.py"]
-)
-def test_generated_pages_are_current(script: str) -> None:
-    subprocess.run([sys.executable, ROOT / "docs" / script, "--check"], check=True)

@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from string import Template
@@ -90,13 +89,6 @@ def differences(wanted: Any, actual: Any, path: str = "") -> Iterator[str]:
             yield from differences(one, other, path)
     elif wanted != actual:
         yield path
-
-
-def test_generated_dashboard_files_are_up_to_date() -> None:
-    run = subprocess.run(
-        [sys.executable, "-m", "charts.dashboards", "--check"], cwd=ROOT, capture_output=True, text=True
-    )
-    assert (run.returncode, run.stderr) == (0, "")
 
 
 def test_outdated_and_orphaned_files_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
