@@ -99,10 +99,7 @@ def test_lag_is_the_median_wait_minus_the_workers_wait(tmp_path: Path) -> None:
     assert read.unreadable == 0
 
 
-@pytest.mark.parametrize("make", RUNS, ids=lambda f: f.__name__)
-def test_report_needs_no_network_or_javascript(make: Any, tmp_path: Path) -> None:
-    text = page(make(tmp_path / "run"))
-    read = Reader(text)
+def check_needs_no_network_or_javascript(text: str, read: Reader) -> None:
     assert [load for load in read.loads if load != "data:,"] == []
     assert not {"script", "iframe", "object", "embed", "img", "base"} & set(read.tags)
     assert read.tags.count("link") == 1
@@ -171,10 +168,13 @@ def test_report_needs_no_network_or_javascript(make: Any, tmp_path: Path) -> Non
     ],
     ids=lambda f: getattr(f, "__name__", ""),
 )
-def test_report_has_the_expected_text_for_each_run(
+def test_report_is_self_contained_and_has_the_expected_text(
     make: Any, there: list[str], gone: list[str], tmp_path: Path
 ) -> None:
-    words = Reader(page(make(tmp_path / "run"))).words
+    html = page(make(tmp_path / "run"))
+    read = Reader(html)
+    check_needs_no_network_or_javascript(html, read)
+    words = read.words
     assert [text for text in there if text not in words] == []
     assert [text for text in gone if text in words] == []
 
@@ -218,6 +218,7 @@ def test_report_is_written_to_the_output_path(tmp_path: Path, capsys: pytest.Cap
 @pytest.mark.cluster
 @browser.NEEDED
 @pytest.mark.parametrize("make", RUNS, ids=lambda f: f.__name__)
+@pytest.mark.sweep_except("a_synchronous_run", "a_failed_run")
 def test_report_renders_in_a_browser_without_errors(make: Any, tmp_path: Path) -> None:
     """No host name resolves, and the rendered page matches the written one."""
     run = make(tmp_path / "run")
