@@ -238,6 +238,7 @@ def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, use
         user.is_refused("report pvc://checkpoints/other", "pvc://checkpoints/other: has no saved report")
 
 
+@pytest.mark.sweep
 def test_follow_reports_a_failed_requirement(user: User) -> None:
     write_requirements(user.folder, "no-such-package")
     manifest = training("train", ["python", "train.py"], strategy="AllReduce", backoffLimit=0)

@@ -58,6 +58,7 @@ def user(trainings, tmp_path):
     return a_user(trainings, tmp_path, "alice", "--clusterrole=edit")
 
 
+@pytest.mark.sweep
 def test_readme_commands_work_in_the_clone(user):
     """The clone is a copy of the committed files, with the user's train.py."""
     readme = (ROOT / "README.md").read_text()
@@ -69,6 +70,7 @@ def test_readme_commands_work_in_the_clone(user):
     assert (results / "weights.safetensors").exists()
 
 
+@pytest.mark.sweep
 def test_trainer_script_loses_a_worker_and_its_model_is_downloaded(trainings, user, tmp_path):
     from transformers import GPT2LMHeadModel
 

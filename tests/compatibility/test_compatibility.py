@@ -47,7 +47,9 @@ def test_script_matches_single_process_training(hosts: Hosts, row: Row, mode: st
     check_row(hosts, row, mode, tmp_path)
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    "mode", [pytest.param(mode, marks=[pytest.mark.sweep] * (mode == "Asynchronous")) for mode in MODES]
+)
 @pytest.mark.parametrize("row", DEVICE_ROWS)
 def test_script_matches_single_process_on_a_device(device_hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
     check_row(device_hosts, row, mode, tmp_path)

@@ -53,6 +53,7 @@ async def repaired(api: Api, operator: Operator, edit: Edit, seconds: range) -> 
     [status, label(labels.ATTEMPT), label(labels.ORDINAL), label(labels.ROLE)],
     ids=["status", "attempt", "ordinal", "role"],
 )
+@pytest.mark.sweep_except("status", "attempt")
 def test_repeated_edits_are_repaired_with_backoff(edit: Edit) -> None:
     async def test(api: Api, api_client: client.ApiClient) -> None:
         operator = Operator(api_client)

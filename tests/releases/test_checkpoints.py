@@ -10,10 +10,11 @@ from tests.releases.stored_runs import copy_run, run_again, weights
 
 STEPS_LEFT = {"Synchronous": 7, "AllReduce": 7, "LocalSteps": 6, "Trainer": 7, "Lightning": 7}
 CHECKPOINTS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/resumed/*"))
-pytestmark = pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
+RESUMED = [pytest.param(*row, marks=[pytest.mark.sweep] * (row[1] == "Lightning")) for row in CHECKPOINTS]
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("release", "name"), RESUMED)
 def test_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) -> None:
     stored = copy_run(release, name, tmp_path)
     resumed = run_again(stored, tmp_path / "resumed", "--resume", str(stored))
@@ -22,6 +23,7 @@ def test_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) ->
     assert weights(resumed.folder) == weights(FIXTURES / release / "resumed" / name)
 
 
+@pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
 def test_checkpoint_commands_read_a_released_checkpoint(tmp_path: Path, release: str, name: str) -> None:
     stored = copy_run(release, name, tmp_path)
     for action in ("list", "verify", "show"):

@@ -67,6 +67,7 @@ def test_newest_checkpoint_is_found_and_read(kept: Kept) -> None:
         assert path.read_bytes() == b"weights100"
 
 
+@pytest.mark.sweep_except("folder")
 def test_any_flipped_byte_falls_back_to_previous(kept: Kept) -> None:
     before, last = saved(kept.place, 5), saved(kept.place, 10)
     rng = random.Random(seed := chosen_seed())

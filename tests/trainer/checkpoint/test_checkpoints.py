@@ -41,6 +41,7 @@ def test_synchronous_resumes_exactly_after_any_kill(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("Synchronous")
 def test_resume_from_final_checkpoint_reports_all_steps(run: Run, strategy: str, tmp_path: Path) -> None:
     script = """
 import torch, paceline

@@ -386,6 +386,7 @@ def full(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
     "name",
     ["ps-0.0.parameters.safetensors", "ps-1.0.optimizer.safetensors", "worker-1.state", manifest.FILE],
 )
+@pytest.mark.sweep_except("ps-1.0.optimizer.safetensors", "worker-1.state", "checkpoint.json")
 def test_next_checkpoint_succeeds_after_write_error(
     tmp_path: Path, full: Callable[[str], None], caplog: pytest.LogCaptureFixture, name: str
 ) -> None:

@@ -209,6 +209,7 @@ def test_server_exits_cleanly_without_distribute(common: Common) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.sweep_except("Synchronous-0", "Asynchronous-1", "LocalSteps-2", "AllReduce-3")
 def test_cut_connections_lose_no_gather(common: Common, seed: int) -> None:
     relay = Cutting(common.address, random.Random(seed), cuts=3)
     common.clients[1] = common.connect(1, address=relay.address)

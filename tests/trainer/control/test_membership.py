@@ -268,7 +268,7 @@ def test_shards_wait_for_the_last_lost_worker(shards: list[Served]) -> None:
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("count", [1, 2])
-@pytest.mark.sweep_except("1-Synchronous", "1-StaleSynchronous", "1-LocalSteps", "2-BackupWorkers", "2-DelayAdaptive")
+@pytest.mark.sweep_except("1-Synchronous", "2-DelayAdaptive")
 def test_connection_reset_in_long_step_loses_no_worker(strategy: str, count: int) -> None:
     grace = 2.0
     options = {"strategy": strategy, "workers": 2, "shards": count, "timeouts": Timeouts(worker_grace=grace)}

@@ -68,7 +68,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.sweep_except("trainer", "accelerate")
+@pytest.mark.sweep_except("accelerate")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_killed_framework_resumes_its_sharded_model_exactly(run, reference, name):
     script, workers = SCRIPTS[name]

@@ -129,7 +129,7 @@ def results(outcome):
     return json.loads((outcome.folder.parent / "results.json").read_text())
 
 
-@pytest.mark.sweep_except("finetuning-and-pruning", "trainer")
+@pytest.mark.sweep_except("finetuning-and-pruning")
 @pytest.mark.parametrize("name", RESUMES)
 def test_resumed_run_has_the_same_results(run, name):
     script, strategy, step = RESUMES[name]

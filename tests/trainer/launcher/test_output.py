@@ -133,7 +133,9 @@ def test_broken_output_is_reported_once(notices: list[str]) -> None:
         ("{} | true", 1, ""),
         ("{} >&-", 0, ""),
     ],
+    ids=["full", "pipe", "closed"],
 )
+@pytest.mark.sweep_except("full-top", "pipe-report", "closed-validate manifest.yaml", "full-trace", "pipe---help")
 def test_commands_handle_broken_stdout_without_a_traceback(
     words: str, around: str, code: int, error: str, tmp_path: Path
 ) -> None:

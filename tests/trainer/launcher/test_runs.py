@@ -21,6 +21,7 @@ from tests.support.trainer.runs import Running, gone, script
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.exclusive
+@pytest.mark.sweep_except("Synchronous")
 def test_straggler_is_named(run: Run, strategy: str) -> None:
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
@@ -33,6 +34,7 @@ def test_straggler_is_named(run: Run, strategy: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
+@pytest.mark.sweep
 def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", workers=4, parameterServer=server)

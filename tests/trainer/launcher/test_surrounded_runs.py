@@ -156,6 +156,7 @@ os.system("cat /dev/zero >small/used 2>/dev/null; (sleep 3; rm small/used) >/dev
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.cluster
+@pytest.mark.sweep_except("Synchronous")
 def test_weights_survive_a_briefly_full_disk_at_the_end(folder: Path, strategy: str) -> None:
     write(folder, FILLS_THE_DISK, manifest(["python", "train.py"], strategy, workers=1))
     done = mounted(

@@ -74,6 +74,7 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), batch_si
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("AllReduce")
 def test_buffers_changed_between_optimizer_steps_are_restored(run: Run, strategy: str) -> None:
     settings = {"strategy": strategy, "checkpoint": {"everySteps": 6}}
     whole = run(TWO_MODELS, **settings)

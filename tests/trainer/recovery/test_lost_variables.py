@@ -65,7 +65,7 @@ def epochs(turn, end="", register=""):
         pytest.param("AllReduce", "model.load_state_dict(best['weights'])", "", "differ", id="ring rollback"),
     ],
 )
-@pytest.mark.sweep_except("ring deadlock", "server deadlock", "server early stop")
+@pytest.mark.sweep_except("ring deadlock", "server early stop")
 def test_diverging_control_flow_after_replacement_is_reported(run, strategy, turn, end, evidence):
     outcome = run(epochs(turn, end), strategy=strategy, **SPEC)
     warnings = [warning for warning in outcome.result["warnings"] if DIVERGED in warning]

@@ -47,6 +47,7 @@ for again in (False, True):  # whoever clears up after the first failure waits o
 
 
 @pytest.mark.parametrize(("workers", "count"), [(2, 5), (2, 100_000), (4, 1000), (4, 100_000)])
+@pytest.mark.sweep_except("2-5", "2-100000", "4-1000")
 def test_direct_sum_is_rank_ordered_and_detects_exit(tmp_path: Path, workers: int, count: int) -> None:
     file = tmp_path / "sums"
     commands = [[sys.executable, "-c", SUMS, str(rank), str(workers), str(file), str(count)] for rank in range(workers)]

@@ -155,7 +155,7 @@ def assert_weights_match(found: dict[str, torch.Tensor], expected: dict[str, tor
             torch.testing.assert_close(found[name], tensor, rtol=1e-5, atol=1e-6, msg=name)
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.sweep)])
 @pytest.mark.parametrize("step", CASES, ids=NAMES)
 def test_backward_variants_match_a_single_process(step: Callable[..., None], workers: int, tmp_path: Path) -> None:
     found = together(lambda worker: trained(worker, step), tmp_path, workers)
@@ -678,6 +678,12 @@ class Layers(nn.Sequential):
 @pytest.mark.parametrize("before", [True, False])
 @pytest.mark.parametrize("kind", [nn.Sequential, Layers])
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
+@pytest.mark.sweep_except(
+    "copied-eager-Sequential-True",
+    "copied-eager-Sequential-False",
+    "copied-eager-Layers-False",
+    "streamed-aot_eager-Layers-True",
+)
 def test_compiled_models(before: bool, kind: type[nn.Module], backend: str, tmp_path: Path) -> None:
     def build() -> tuple[Any, torch.optim.Optimizer]:
         model = seeded(6, lambda: kind(nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8)))

@@ -88,6 +88,7 @@ def test_shared_and_transposed_gradients_are_averaged(keeps, tmp_path):
 
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("encoding", list(Encoding)[:3])
+@pytest.mark.sweep_except("Float32-False", "Float32-True", "Int8-False")
 def test_nonfinite_gradient_is_attributed_and_skipped(encoding, keeps, tmp_path):
     def work(worker):
         model, optimizer, group = distributed(worker, LARGE, LARGE, keeps=keeps)
@@ -106,6 +107,7 @@ def test_nonfinite_gradient_is_attributed_and_skipped(encoding, keeps, tmp_path)
 @TRANSPORTS
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.sweep_except("2-Int8-stream", "3-BFloat16-stream", "2-Int8-collectives", "2-BFloat16-collectives")
 def test_rounding_errors_do_not_add_up(workers, encoding, streams, tmp_path, monkeypatch):
     monkeypatch.setattr(ring_rounds, "PIECE_BYTES", 4096)
     steps = 30

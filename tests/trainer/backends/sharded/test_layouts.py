@@ -66,6 +66,7 @@ def assert_same_weights(outcome, expected):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.sweep_except("hsdp", "fsdp-tp")
 def test_layout_equals_one_process(undisturbed, layout):
     outcome = undisturbed(layout)
     assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
@@ -73,7 +74,7 @@ def test_layout_equals_one_process(undisturbed, layout):
     assert not list(outcome.folder.glob("weights-worker-*"))
 
 
-@pytest.mark.sweep_except("fsdp-tp")
+@pytest.mark.sweep
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_killed_worker_ends_with_undisturbed_weights(run, undisturbed, layout):
     outcome = run(script(layout, hook=KILL), strategy="AllReduce", workers=4, **SETTINGS)
@@ -82,6 +83,7 @@ def test_killed_worker_ends_with_undisturbed_weights(run, undisturbed, layout):
 
 
 @pytest.mark.parametrize(("saved", "layout", "workers"), [("fsdp", "fsdp", 2), ("fsdp-tp", "fsdp", 3)])
+@pytest.mark.sweep_except("fsdp-tp-fsdp-3")
 def test_checkpoint_of_four_workers_resumes_on_fewer(run, undisturbed, saved, layout, workers):
     checkpoint = undisturbed(saved).folder / FIRST_CHECKPOINT
     outcome = run(script(layout), "--resume", str(checkpoint), strategy="AllReduce", workers=workers, **SETTINGS)
@@ -117,6 +119,7 @@ def test_sigterm_saves_all_shards_and_loses_no_step(undisturbed, tmp_path):
     assert_same_weights(gone_on(tmp_path, interrupted), undisturbed("fsdp", workers=2))
 
 
+@pytest.mark.sweep
 def test_restart_from_an_object_store(run, undisturbed, s3_server, monkeypatch, tmp_path):
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
