@@ -126,6 +126,11 @@ class Header:
     nbytes: int = 0
     flags: int = 0
 
+    def check_size(self, limit: int) -> None:
+        """Raise ProtocolError if the payload has more than `limit` bytes."""
+        if self.nbytes > limit:
+            raise ProtocolError("too_large", f"{self.kind.name} has {self.nbytes} bytes, at most {limit} expected")
+
     def pack(self) -> bytes:
         """Return the header's 60 bytes."""
         return self.pack_for(self.training, self.nbytes)

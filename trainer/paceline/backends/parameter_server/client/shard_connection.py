@@ -256,8 +256,7 @@ class ShardConnection:
 
     def _payload(self, channel: Channel, kind: FrameKind, most: int) -> bytearray:
         header = channel.expect(kind)
-        if header.nbytes > most:
-            raise ProtocolError("too_large", f"{kind.name} has {header.nbytes} bytes, at most {most} expected")
+        header.check_size(most)
         data = bytearray(header.nbytes)
         channel.into(header, memoryview(data))
         return data

@@ -1,37 +1,27 @@
 """The connections (lanes) over which workers send gradients and receive parameters."""
 
-import math
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import TimeoutError as FutureTimeout
 from typing import Any
 
-import torch
-
-from paceline.backends.parameter_server import untrained_codec
-from paceline.backends.parameter_server.bucket_codec import bucket_codecs
-from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd, PushOutcome
-from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
+from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd
 from paceline.backends.parameter_server.server import memory_budget, resources
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
+from paceline.backends.parameter_server.server.lane import Lane, Request
 from paceline.backends.parameter_server.server.ordering import Ordering
-from paceline.backends.parameter_server.server.shard import Push, Shard
+from paceline.backends.parameter_server.server.shard import Shard
 from paceline.control.membership import PRESENCE_SECONDS
 from paceline.control.plane import ControlPlane
-from paceline.model import codec, optimizer_state, optimizers
 from paceline.model.signature import Signature
-from paceline.model.tensor_bytes import Bytes, memory
 from paceline.telemetry import metrics
 from paceline.transport.channel import Channel
 from paceline.transport.frames import UNREADABLE, FrameKind, Header
 from paceline.transport.messages import MAX_OPTIMIZER_GROUPS, parse
-from paceline_core.buckets import Bucket
 from paceline_core.errors import PeerLost, ProtocolError
-from paceline_core.events import Joined, Pushed
-from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
 
@@ -93,7 +83,8 @@ class WorkerConnections:
             incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.set_timeout(self.launch.step_limit)
             channel.reply(FrameKind.READY, LaneReady(executor.has_parameters))
-            WorkerConnection(self, group, executor, channel, incoming, hello.worker, number).run()
+            lane = Lane(self.launch, executor, incoming, hello.worker, number)
+            WorkerConnection(self, group, executor, channel, lane, incoming.connection_locks[number]).run()
         finally:
             self.membership.disconnected(hello.worker)
 
@@ -111,7 +102,7 @@ class WorkerConnections:
 
 
 class WorkerConnection:
-    """One lane from a worker to a shard. It carries the buckets whose index modulo the lane count is `number`."""
+    """The I/O of one lane: it reads frames for its `Lane`, waits for outcomes, and sends the replies."""
 
     def __init__(
         self,
@@ -119,123 +110,40 @@ class WorkerConnection:
         group: int,
         executor: Executor,
         channel: Channel,
-        incoming: IncomingPush,
-        worker: int,
-        number: int,
+        lane: Lane,
+        receiving: threading.Lock,
     ) -> None:
         self.connections = connections
         self.group = group
         self.executor = executor
-        self.shard = executor.shard
         self.channel = channel
-        self.incoming = incoming
-        self.worker = worker
-        self.number = number
-        self.buckets = range(number, len(self.shard.buckets), connections.count)
-        self.carries_state = number == 0
-        self.carries_untrained = connections.launch.ordinal == 0 and number == 0
+        self.lane = lane
+        self.worker = lane.worker
+        self._receiving = receiving  # Held while data arrives, so that a successor knows when the writing has stopped.
         self._counted = (0, 0)
-        local = connections.launch.spec.knobs.local
-        self._encoding = None if local is None or local.encoding is Encoding.FLOAT32 else local.encoding
-        buckets = [self.shard.buckets[index] for index in self.buckets]
-        self._codecs = bucket_codecs(
-            buckets, self.shard.signature.parameters, connections.launch.spec.gradients.encoding
-        )
-        self._mirror = ParameterMirror(self._codecs)
-        self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
 
     def run(self) -> None:
         """Handle frames until the worker closes the connection."""
         while True:
             header = self.channel.header(idle=True)
             match header.kind:
-                case FrameKind.PUSH | FrameKind.INITIAL:
-                    self._receive(header)
-                case FrameKind.STATICS:
-                    self._receive_untrained(header)
-                case FrameKind.STATE:
-                    self._receive_state(header)
                 case FrameKind.JOIN:
-                    self._join(header)
+                    self.channel.json(header)
+                    self._reply(self.lane.join(header), self.connections.launch.start_limit)
                 case FrameKind.COMMIT:
                     self._commit(header)
                 case FrameKind.ASK_STATE:
                     self._send_state(header)
+                case _:
+                    self._receive(header)
 
     def _receive(self, header: Header) -> None:
-        if header.bucket not in self.buckets:
-            raise ProtocolError("bad_bucket", f"bucket {header.bucket} does not belong to this lane")
-        initial = header.kind is FrameKind.INITIAL
-        first = header.step == 0
-        if first and (not initial or self.worker != 0 or self.executor.has_parameters):
-            raise ProtocolError("unexpected", "only worker 0 may send the initial parameters, and only once")
-        bucket = self.shard.buckets[header.bucket]
-        encoding = None if initial else self._encoding
-        bucket_codec = None if initial or header.nbytes == bucket.nbytes else self._codecs.get(header.bucket)
-        nbytes = bucket.nbytes if encoding is None else sum(self._sizes(bucket, encoding))
-        if header.nbytes != (bucket_codec.nbytes if bucket_codec else nbytes):
-            raise ProtocolError("bad_size", f"bucket {header.bucket} has the wrong size: {header.nbytes} bytes")
-        with self.incoming.connection_locks[self.number]:
-            if not self.incoming.wants((header.incarnation, header.step)):
+        with self._receiving:
+            if (sink := self.lane.sink(header)) is None:
                 self.channel.skip(header)
-                return
-            if initial and not first:
-                self.channel.into(header, self.incoming.changed_values(header.bucket, self.shard).view)
-                return
-            buffers = self.shard.parameters if initial else self.shard.gradients(self.worker)
-            if bucket_codec:
-                data, view = bucket_codec.receive_buffer()
-                self.channel.into(header, view)
-                bucket_codec.decode(data, buffers[header.bucket])
-            elif encoding is None:
-                self.channel.into(header, buffers[header.bucket].view)
             else:
-                self._decode(header, bucket, encoding, buffers[header.bucket])
-            self.incoming.received(header.bucket)
-
-    def _sizes(self, bucket: Bucket, encoding: Encoding) -> list[int]:
-        """Return the wire size of each slice of a compressed bucket. Buffers (the second group) are not compressed."""
-        groups = self.shard.signature.groups
-        pieces = self.shard.parameters[bucket.index].slices
-        return [
-            piece.nbytes if groups[cut.parameter] else codec.nbytes(piece.numel(), encoding)
-            for cut, piece in zip(bucket.slices, pieces, strict=True)
-        ]
-
-    def _decode(self, header: Header, bucket: Bucket, encoding: Encoding, target: Bytes) -> None:
-        """Receive a compressed bucket and decode it into `target`."""
-        data = torch.empty(header.nbytes, dtype=torch.uint8, device="cpu")
-        self.channel.into(header, memory(data))
-        parts = data.split(self._sizes(bucket, encoding))
-        for cut, piece, part in zip(bucket.slices, target.slices, parts, strict=True):
-            if self.shard.signature.groups[cut.parameter]:
-                piece.view(torch.uint8).copy_(part)
-            else:
-                piece.copy_(codec.decode(part, piece.numel(), encoding))
-
-    def _receive_untrained(self, header: Header) -> None:
-        infos = self.shard.signature.untrained
-        if not self.carries_untrained:
-            raise ProtocolError("unexpected", "buffers must be sent on the first lane of shard 0")
-        tensors = untrained_codec.decode(self._payload(header, untrained_codec.limit(infos)), infos)
-        with self.incoming.connection_locks[self.number]:
-            if self.incoming.wants((header.incarnation, header.step)):
-                self.executor.receive_untrained(self.worker, header.incarnation, tensors)
-
-    def _receive_state(self, header: Header) -> None:
-        if not self.carries_state:
-            raise ProtocolError("unexpected", "the optimizer state must be sent on the first lane")
-        data = self._payload(header, optimizer_state.limit(self.shard.buckets))
-        with self.incoming.connection_locks[self.number]:
-            if self.incoming.wants((header.incarnation, header.step)):
-                self.incoming.received_state(bytes(data))
-
-    def _payload(self, header: Header, limit: int) -> bytearray:
-        if header.nbytes > limit:
-            raise ProtocolError("too_large", f"{header.kind.name} has {header.nbytes} bytes, at most {limit} expected")
-        data = bytearray(header.nbytes)
-        self.channel.into(header, memoryview(data))
-        return data
+                self.channel.into(header, sink.buffer)
+                sink.filled()
 
     def _send_state(self, header: Header) -> None:
         self.channel.skip(header)
@@ -245,52 +153,12 @@ class WorkerConnection:
             raise PeerLost("the server timed out while collecting its optimizer state") from None
         self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(data),))
 
-    def _join(self, header: Header) -> None:
-        self.channel.json(header)
-        key = (header.incarnation, header.step)
-        first = self.worker == 0 and not self.executor.has_parameters
-        if self.incoming.commit(key, self.number, needs_buckets=first):
-            if self.worker == 0:
-                self.executor.receive_parameters()
-            self.connections.ordering.arrived(self.group, Joined(self.worker, header.incarnation, header.step))
-        self._reply(self._outcome(key, self.connections.launch.start_limit), exact=self.buckets)
-
     def _commit(self, header: Header) -> None:
-        end = self._checked(self.channel.message(header, PushEnd))
-        key = (header.incarnation, header.step)
-        if header.step == 0:
-            raise ProtocolError("bad_step", "steps are counted from 1")
-        changed = self.shard.holds(frozenset(end.changed))
-        if self.incoming.commit(key, self.number, needs_buckets=not (end.final or end.late)):
-            if not changed <= self.incoming.values.keys():
-                raise ProtocolError("incomplete", "the push lists changed parameters but lacks their values")
-            push = _push(header, end, self.incoming)
-            if end.final:
-                self.executor.receive_final(self.worker, push)
-            else:
-                self.executor.receive_push(self.worker, push)
-                position = header.incarnation, header.step, header.version
-                flags = end.partial, end.last, end.late
-                self.connections.ordering.arrived(self.group, Pushed(self.worker, *position, end.local, *flags))
-        if end.final:
+        request = self.lane.commit(header, self.channel.message(header, PushEnd))
+        if request is None:
             self.channel.reply(FrameKind.READY)
-            return
-        # A script that clips or prunes its parameters must get back the values that it set.
-        self._reply(self._outcome(key, self.connections.launch.step_limit), exact=changed)
-
-    def _checked(self, end: PushEnd) -> PushEnd:
-        """Return a COMMIT if it fits the model and the strategy. Raises ProtocolError."""
-        signature = self.shard.signature
-        if end.settings != self._settings:
-            if not optimizers.same_options(end.settings, signature.settings):
-                raise ProtocolError("bad_payload", "the COMMIT's settings do not match the optimizer's")
-            self._settings = end.settings
-        if end.late and not self.connections.launch.spec.knobs.rejects_late:
-            raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
-        named = (*end.absent, *end.changed, *end.certain, *(() if end.not_finite is None else (end.not_finite,)))
-        if not all(0 <= index < len(signature.parameters) for index in named):
-            raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
-        return end
+        else:
+            self._reply(request, self.connections.launch.step_limit)
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
         """Wait for the outcome of a push or join.
@@ -330,39 +198,18 @@ class WorkerConnection:
             return time.monotonic() < self.connections.statistics.stepped + timeout
         return self.connections.membership.awaits_replacement()
 
-    def _reply(self, outcome: Outcome, exact: Collection[int]) -> None:
-        """Send the outcome and the parameters. The buckets in `exact` are not encoded."""
+    def _reply(self, request: Request, timeout: float) -> None:
+        """Have a request ordered, and send its outcome and the parameters."""
+        ordering = self.connections.ordering
+        if request.arrived is not None:
+            ordering.arrived(self.group, request.arrived)
+        outcome = self._outcome(request.key, timeout)
         self.connections.membership.check_not_refused(self.worker, outcome.incarnation)
-        start = Header(
-            FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED,
-            self.channel.training,
-            self.worker,
-            outcome.incarnation,
-            outcome.step,
-            outcome.version,
-        )
-        answer = PushOutcome(
-            delay=outcome.delay,
-            reason=outcome.reason,
-            lowest=outcome.lowest,
-            ignored=outcome.ignored,
-            save=outcome.save,
-            last=outcome.last,
-            reached=outcome.reached,
-            local=self.connections.ordering.local_steps(self.group, self.worker, outcome.step + 1),
-            watched=outcome.watched,
-            update_seconds=self.executor.update_seconds,
-        )
-        self.channel.send_json(start, answer)
-        if self.carries_untrained:
-            untrained = untrained_codec.encode(outcome.untrained)
-            self.channel.send(Header(FrameKind.STATICS, self.channel.training), untrained, more=bool(self.buckets))
-        for bucket in self.buckets:
+        for frame in self.lane.answer(outcome, ordering.local_steps(self.group, self.worker, outcome.step + 1)):
+            self.channel.send(*frame)
+        for bucket in self.lane.buckets:
             self.executor.ready(outcome, bucket)
-            header = Header(FrameKind.PARAMETERS, self.channel.training, bucket=bucket, version=outcome.version)
-            current = self.executor.reply_buffer(self.worker, bucket)
-            payload = self._mirror.encode(bucket, current, bucket in exact) if bucket in self._codecs else current.view
-            self.channel.send(header, (payload,))
+            self.channel.send(*self.lane.parameters(request, outcome, bucket))
         self._count()
 
     def _count(self) -> None:
@@ -370,29 +217,3 @@ class WorkerConnection:
         for direction, total, before in zip(("received", "sent"), now, self._counted, strict=True):
             self.connections.metrics.add(metrics.SERVER_BYTES, total - before, direction)
         self._counted = now
-
-
-def _push(header: Header, end: PushEnd, incoming: IncomingPush) -> Push:
-    """Combine a COMMIT with what has arrived before it."""
-    return Push(
-        absent=frozenset(end.absent),
-        settings=end.settings,
-        step=header.step,
-        incarnation=header.incarnation,
-        unscale=end.unscale,
-        max_norm=end.max_norm or math.inf,
-        found_inf=end.found_inf,
-        not_finite=end.not_finite,
-        changed=frozenset(end.changed),
-        certain=frozenset(end.certain),
-        values=incoming.values,
-        loaded=end.has_state,
-        state=incoming.state,
-        touched=frozenset(end.touched),
-        version=header.version,
-        weight=end.weight,
-        local=end.local,
-        partial=end.partial,
-        last=end.last,
-        late=end.late,
-    )
