@@ -49,7 +49,9 @@ class Worker:
 
     def distribute(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> RingOptimizer:
         names = [info.name for info in describe(model, optimizer).parameters]
-        observer = Observer(model, trained_parameters(optimizer), self.clock, InjectedDelay(None), self._begins(model))
+        observer = Observer(
+            model, trained_parameters(optimizer)[0].device, self.clock, InjectedDelay(None), self._begins(model)
+        )
         policy = BucketPolicy.of(self._gradients, self.group.size())
         ring_optimizer = make_ring_optimizer(
             model, optimizer, names, self._known, self.group, self._gradients, policy, self, Waiting(observer)

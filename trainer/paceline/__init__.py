@@ -7,11 +7,11 @@
         optimizer.step()
 
 The DistributedTraining that starts the script chooses the strategy. In a standalone run, started without Paceline,
-these functions change nothing and the script trains by itself.
+the script trains by itself.
 """
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -63,10 +63,12 @@ __all__ = [
     "distribute",
     "epochs",
     "finished",
+    "init_table",
     "last_step",
     "local_rank",
     "mean",
     "no_sync",
+    "prefetch",
     "rank",
     "report",
     "shard",
@@ -83,6 +85,9 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     `optimizer.step()`, the model holds the parameters for the next forward pass. Changes that the script makes between
     steps apply to all workers, and are taken from the lowest active rank. `optimizer.state_dict()` and
     `load_state_dict()` read and set the state of the whole training.
+
+    With parameter servers, the weight of an embedding with `sparse=True` moves to the servers. One on the `meta` device
+    gets its initial values here, in a standalone run too.
 
     With ring all-reduce, the model may be sharded with FSDP2 or tensor parallelism. torch then reduces the
     gradients, and each worker holds and saves only its own shards.
@@ -113,6 +118,10 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     training = _training()
     if training:
         training.distribute(model, optimizer, total_steps)
+    elif hasattr(model, "named_modules"):
+        from paceline.model import embeddings
+
+        embeddings.materialize(model, optimizer)
     return model, optimizer
 
 
@@ -331,6 +340,53 @@ def no_sync() -> AbstractContextManager[None]:
     """
     training = _training()
     return training.no_sync() if training else nullcontext()
+
+
+def init_table(table: "torch.nn.Embedding | torch.nn.EmbeddingBag", std: float) -> None:
+    """Choose the initial values of an embedding table on the `meta` device, where `torch.nn.init` has no effect.
+
+    `distribute` draws them from a normal distribution with mean 0, and follows worker 0's `torch.manual_seed`. Without
+    this call, the standard deviation is 1, as for any embedding.
+
+    Args:
+        table: An embedding with `sparse=True` and `device="meta"`.
+        std: The standard deviation, or 0 for zeros.
+
+    Raises:
+        UsageError: The table is of another kind or already distributed, or `std` is negative or not finite.
+
+    Example:
+        items = nn.Embedding(100_000_000, 64, sparse=True, device="meta")
+        paceline.init_table(items, std=0.01)
+    """
+    from paceline.model import embeddings
+
+    embeddings.set_std(table, std)
+
+
+def prefetch(ids: "Mapping[torch.nn.Module, torch.Tensor]") -> None:
+    """Start pulling the rows of embedding tables that the next step looks up, while this step computes.
+
+    Those rows lack the updates that are made in between, and the next gradient counts as that much staler. A strategy
+    whose updates need several workers' gradients allows no such rows, and ignores this call with a warning. Where the
+    worker holds its tables, as in a ring or a standalone run, there is nothing to pull.
+
+    Args:
+        ids: For each embedding, the ids of the next batch. A lookup with other ids pulls its rows as usual.
+
+    Raises:
+        UsageError: A key is not a distributed embedding with `sparse=True`, or an id is out of range.
+
+    Example:
+        paceline.prefetch({model.users: next_users, model.items: next_items})
+        loss_fn(model(users, items), clicks).backward()
+        optimizer.step()
+    """
+    training = _training()
+    if training and training.trainer:
+        training.trainer.prefetch(ids)
+    elif training:
+        raise UsageError("call paceline.distribute() before paceline.prefetch()")
 
 
 def state(**objects: Any) -> None:

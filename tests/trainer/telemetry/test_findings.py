@@ -132,7 +132,7 @@ def test_unmodified_scripts_evaluation_is_not_time_in_the_loader(monkeypatch):
     monkeypatch.setattr(iterator, "__next__", iterator.__next__)  # This undoes the hook afterwards.
     telemetry = WorkerTelemetry.of(launch(Role.WORKER))
     model = torch.nn.Linear(1, 1)
-    Observer(model, list(model.parameters()), telemetry.clock, telemetry.injected_delay)
+    Observer(model, torch.device("cpu"), telemetry.clock, telemetry.injected_delay)
     TimedLoaders(telemetry)
     loader = torch.utils.data.DataLoader(torch.ones(5, 1))
     for batch in loader:

@@ -47,7 +47,7 @@ CALLS: dict[str, tuple[Callable[[Model, int, int], Any], int]] = {
 
 def observed() -> tuple[Model, Observer]:
     model = Model(1, 1)
-    return model, Observer(model, list(model.parameters()), PhaseClock(), InjectedDelay(None))
+    return model, Observer(model, torch.device("cpu"), PhaseClock(), InjectedDelay(None))
 
 
 @pytest.mark.parametrize(("call", "warnings"), CALLS.values(), ids=CALLS)

@@ -1,7 +1,7 @@
 """The interface between the worker's lifecycle and the way in which it trains."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
@@ -84,6 +84,9 @@ class TrainingBackend(Backend, ResumeHost):
     def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
         """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
         return False
+
+    def prefetch(self, ids: Mapping[torch.nn.Module, torch.Tensor]) -> None:
+        """Start pulling the rows that the next step looks up, if the tables are on servers."""
 
     def has_loaded_weights(self) -> bool:
         """Return True if the script has given its parameters other values since the last step."""

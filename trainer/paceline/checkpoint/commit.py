@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from paceline.checkpoint.manifest import SHARDED, WHOLE, Manifest, StoredFile
-from paceline.checkpoint.part_report import SHARD, PartReport, check_file
+from paceline.checkpoint.manifest import SHARDED, WHOLE, WITH_TABLES, Manifest, StoredFile
+from paceline.checkpoint.part_report import SHARD, TABLES_KIND, PartReport, check_file
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
@@ -324,8 +324,14 @@ def new_manifest(
         workers=launch.world_size,
         store=store,
         files=tuple(files),
-        format=SHARDED if any(file.name.startswith(SHARD) for file in files) else WHOLE,
+        format=_format(files),
     )
+
+
+def _format(files: Sequence[StoredFile]) -> int:
+    if any(file.name.startswith(SHARD) for file in files):
+        return SHARDED
+    return WITH_TABLES if any(f".{TABLES_KIND}." in file.name for file in files) else WHOLE
 
 
 def specification(launch: Launch) -> str:

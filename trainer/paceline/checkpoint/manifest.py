@@ -7,6 +7,7 @@
         worker-0.state                  a worker's RNG state, data position and registered objects
 
 That is format 1. A sharded model has format 2, with the files of shards.py instead of those that start with `ps-`.
+Format 3 is format 1 with embedding tables, in files such as `ps-0.0.tables.safetensors` (model/table_files.py).
 
 The manifest's first member is the SHA-256 of its stored bytes without that line, so a change to any byte is detected.
 
@@ -29,7 +30,8 @@ from paceline_core.errors import CheckpointDamaged, SpecError, UsageError
 FILE = "checkpoint.json"
 WHOLE = 1
 SHARDED = 2
-FORMAT = SHARDED  # The newest format that this release reads.
+WITH_TABLES = 3
+FORMAT = WITH_TABLES  # The newest format that this release reads.
 CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
@@ -178,4 +180,6 @@ def _read_fields(value: Mapping[str, Any]) -> Manifest:
     )
 
 
-READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = {WHOLE: _read_fields, SHARDED: _read_fields}
+READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = dict.fromkeys(
+    (WHOLE, SHARDED, WITH_TABLES), _read_fields
+)

@@ -7,6 +7,7 @@ from paceline.transport.messages import Message
 
 SHA256 = re.compile(r"[0-9a-f]{64}")
 SHARD = "shard-"  # The start of the names of a sharded model's files.
+TABLES_KIND = "tables"  # Beside `parameters` and `optimizer`, in the names of a server's files.
 
 
 class PartReport(Message, frozen=True):
@@ -29,7 +30,9 @@ def shard_name(ordinal: int, pair: int) -> str:
 
 def check_file(file: StoredFile, ordinal: int) -> None:
     """Raise ValueError if a reported file is malformed or belongs to another process's part."""
-    known = rf"(ps-|{SHARD}){ordinal}\.\d+\.(parameters|optimizer)\.safetensors|{SHARD}{ordinal}\.\d+\.json"
+    known = (
+        rf"(ps-|{SHARD}){ordinal}\.\d+\.(parameters|optimizer|{TABLES_KIND})\.safetensors|{SHARD}{ordinal}\.\d+\.json"
+    )
     known += r"|pair-\d+\.json" if ordinal == 0 else ""
     if not re.fullmatch(known, file.name) or file.nbytes < 0 or not SHA256.fullmatch(file.sha256):
         raise ValueError(f"{file.name[:100]!r} is not a file of part {ordinal}")

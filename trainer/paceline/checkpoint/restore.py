@@ -144,7 +144,7 @@ class Restored:
         return versions[pair] if pair < len(versions) else 0
 
     def files(self, pair: int, kind: str) -> list[str]:
-        """Return an optimizer group's file names, one per writing process. `kind` is `parameters` or `optimizer`."""
+        """Return an optimizer group's file names, one per writer. `kind` is `parameters`, `optimizer` or `tables`."""
         ordinals = range(self.manifest.shards)
         names = (shard_name(ordinal, pair) if self.is_sharded else f"ps-{ordinal}.{pair}" for ordinal in ordinals)
         return [f"{name}.{kind}.safetensors" for name in names]

@@ -9,10 +9,13 @@ import torch
 from safetensors import TensorSpec, serialize_file
 from safetensors.torch import load_file
 
+from paceline.checkpoint.manifest import WHOLE
+from paceline.checkpoint.part_report import TABLES_KIND
 from paceline.checkpoint.restore import Restored
 from paceline.files import private_writing
 from paceline.files.safetensors_errors import as_os_errors
-from paceline.model import sharded_weights
+from paceline.model import merged_weights, sharded_weights
+from paceline.model.merged_weights import ServerFiles
 from paceline.model.signature import Signature
 from paceline.model.tensor_bytes import Data, storable
 from paceline.terminal import script_warnings
@@ -22,12 +25,14 @@ from paceline_core.launch import Launch
 from paceline_core.results_policy import HELD_BYTES, is_stored
 
 
-def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None) -> None:
-    """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
+def save(
+    tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None, is_atomic: bool = True
+) -> None:
+    """Write a safetensors file, without copying contiguous CPU tensors. Raises OSError.
 
     Tensors that share memory are each stored in full.
     """
-    temporary = path.with_suffix(".tmp")
+    temporary = path.with_suffix(".tmp") if is_atomic else path
     cpu_tensors = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
     specs = {
         name: TensorSpec(
@@ -85,15 +90,26 @@ def untrained_tensors(signature: Signature, bytes_by_name: Mapping[str, Data]) -
 
 def export(restored: Restored, path: Path) -> int:
     """Write the weights of a checkpoint's first model, and return their number. Raises CheckpointDamaged, OSError."""
-    if not restored.is_sharded:
+    if restored.manifest.format == WHOLE:
         tensors = of_checkpoint(restored)
         save(tensors, path)
         return len(tensors)
     pairs = [pair for pair in range(len(restored.manifest.versions)) if restored.signature(pair).model == 0]
     with ExitStack() as files:
-        names = [name for pair in pairs for name in restored.files(pair, "parameters")]
+
+        def paths(pair: int, kind: str) -> list[Path]:
+            return [files.enter_context(restored.local(name)) for name in restored.files(pair, kind)]
+
+        def of_servers(pair: int) -> ServerFiles:
+            signature = restored.signature(pair)
+            return ServerFiles(
+                signature, paths(pair, "parameters"), paths(pair, TABLES_KIND) if signature.tables else []
+            )
+
         try:
-            return sharded_weights.join([files.enter_context(restored.local(name)) for name in names], path)
+            if restored.is_sharded:
+                return sharded_weights.join([part for pair in pairs for part in paths(pair, "parameters")], path)
+            return merged_weights.write_model([of_servers(pair) for pair in pairs], path).tensors
         except ValueError as error:
             raise CheckpointDamaged(f"{restored.place}: {error}") from error
 

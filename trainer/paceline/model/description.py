@@ -1,10 +1,11 @@
 """Describe a model and its optimizer as plain data, and refuse what Paceline cannot train."""
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 import torch
 
+from paceline._torch.remote_tensors import is_remote
 from paceline._torch.sharding import fsdp_modules, is_dtensor, uses_fsdp1
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.model import optimizers
@@ -17,12 +18,16 @@ COMPLEX = "store the parameter with torch.view_as_real(), and apply torch.view_a
 
 
 def describe(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, number: int = 0, again: bool = False
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    number: int = 0,
+    again: bool = False,
+    tables: Set[torch.Tensor] = frozenset(),
 ) -> Signature:
     """Return the signature of the script's model `number`. Raises UsageError for tensors that cannot be sent.
 
     If `again` is True, the model was already distributed with another optimizer, which owns its frozen parameters and
-    buffers.
+    buffers. `tables` are the weights that parameter servers hold by row, for this optimizer or another.
     """
     model = uncompiled(model)
     names: dict[torch.Tensor, str] = {}
@@ -36,19 +41,22 @@ def describe(
     trained = trained_parameters(optimizer)
     for position, tensor in enumerate(trained):
         names.setdefault(tensor, f"optimizer.{position}")
-    known = set(trained)
+    known = {*trained, *tables}
+    grouped = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
     buffers = [] if again else [(name, buffer) for name, buffer in all_buffers.items() if buffer not in known]
     frozen = [] if again else frozen_parameters(model, optimizer)
     return Signature(
         optimizers.name_of(optimizer),
         optimizers.settings(optimizer),
-        tuple(_info(names[p], p, TRAINABLE) for p in trained),
-        tuple(i for i, group in enumerate(optimizer.param_groups) for _ in group["params"]),
+        tuple(_info(names[p], p, TRAINABLE) for p in trained if p not in tables),
+        tuple(index for p, index in grouped if p not in tables),
         tuple(_info(names[p], p, tuple(ITEM_BYTES)) for p in frozen if p not in known),
         tuple(_info(name, b, tuple(ITEM_BYTES)) for name, b in buffers),
         tuple(name for name, _ in buffers if name in transient),
         aliases,
         number,
+        tuple(_info(names[p], p, TRAINABLE) for p in trained if p in tables),
+        tuple(index for p, index in grouped if p in tables),
     )
 
 
@@ -84,7 +92,7 @@ def is_sharded(model: torch.nn.Module, others: Iterable[torch.Tensor] = ()) -> b
     return bool(fsdp_modules(model)) or uses_fsdp1(model) or any(map(is_dtensor, (*model.parameters(), *others)))
 
 
-def refuse_modules(model: torch.nn.Module, world_size: int, sends_gradients: bool = True) -> None:
+def refuse_modules(model: torch.nn.Module, world_size: int) -> None:
     """Raise UsageError for a module that cannot be trained with parameter servers."""
     for name, module in uncompiled(model).named_modules():
         if isinstance(module, torch.nn.SyncBatchNorm) and world_size > 1:
@@ -92,16 +100,16 @@ def refuse_modules(model: torch.nn.Module, world_size: int, sends_gradients: boo
                 f"{name or 'the model'} is a SyncBatchNorm, which needs torch.distributed; with parameter servers use "
                 f"BatchNorm or GroupNorm, or use topology {WITHOUT_SERVERS}"
             )
-        if sends_gradients and isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag) and module.sparse:
-            raise UsageError(
-                f"{name or 'the model'}.weight has sparse gradients, but parameter servers accept only dense ones; "
-                f"remove sparse=True, or use topology {WITHOUT_SERVERS}"
-            )
 
 
 def trained_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the optimizer's parameters, in the order of its groups."""
     return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def local_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Return `trained_parameters` without the tables on parameter servers."""
+    return [p for p in trained_parameters(optimizer) if not is_remote(p)]
 
 
 def gradient_bytes(parameters: Iterable[torch.Tensor]) -> int:

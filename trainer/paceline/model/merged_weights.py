@@ -6,17 +6,20 @@ in memory at a time. Its output is the same as that of `paceline.checkpoint.weig
 
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy
 
 from paceline.model import safetensors_files, sharded_weights
 from paceline.model.safetensors_files import StoredTensor
 from paceline.model.signature import Signature, TensorInfo
-from paceline.model.weight_files import FILE, WHOLE, file, shard_file, signature_file, worker_file
+from paceline.model.table_files import StoredTables
+from paceline.model.weight_files import FILE, WHOLE, file, shard_file, signature_file, tables_file, worker_file
 
 PLAIN = ("float16", "float32", "float64", "complex64")  # NumPy uses the same names for these dtypes.
 READ_BYTES = 1 << 20  # Per read.
@@ -25,12 +28,27 @@ EXPONENT = 0x7F80
 FRACTION = 0x007F
 
 
+class ServerFiles(NamedTuple):
+    """The files in which the servers have stored one optimizer group. Those of `tables` are in the servers' order."""
+
+    signature: Signature
+    parameters: Sequence[Path]
+    tables: Sequence[Path]
+
+
+class Written(NamedTuple):
+    """The number of tensors in a merged file, and the name of the first that is not finite."""
+
+    tensors: int
+    non_finite: str | None
+
+
 @dataclass(frozen=True)
 class _Sliced:
-    """A tensor of the servers, and its slices in order."""
+    """A tensor of the servers, and the function that yields its bytes."""
 
     info: TensorInfo
-    slices: Sequence[StoredTensor]
+    pieces: Callable[[], Iterable[bytes | memoryview]]
     is_trained: bool
 
 
@@ -56,7 +74,7 @@ def merge(folder: Path) -> tuple[str, str | None]:
     return _digest(written), non_finite
 
 
-def is_finite(data: bytes, dtype: str, allows_infinity: bool) -> bool:
+def is_finite(data: bytes | memoryview, dtype: str, allows_infinity: bool) -> bool:
     """Return True if raw values hold no NaN, and no infinity unless that is allowed, as it is in a mask."""
     if dtype in PLAIN:
         values = numpy.frombuffer(data, dtype=dtype)
@@ -82,38 +100,43 @@ def _merge_workers(folder: Path) -> None:
 
 
 def _merge_servers(folder: Path) -> str | None:
-    models: dict[int, dict[str, _Sliced]] = {}
-    aliases: dict[int, dict[str, str]] = {}
+    models: dict[int, list[ServerFiles]] = {}
     group = 0
     while group == 0 or (folder / signature_file(group)).exists():
         signature = Signature.from_json(json.loads((folder / signature_file(group)).read_text()))
-        pieces = _pieces(folder, group)
-        known = models.get(signature.model, {})
-        models[signature.model] = _untrained(signature, pieces) | known | _trained(signature, pieces)
-        aliases.setdefault(signature.model, {}).update(signature.aliases)
+        parts = sorted(folder.glob(shard_file("*", group)))
+        if group == 0:  # The pattern also matches the files of other optimizer groups.
+            parts = [p for p in parts if p.name.count(".") == 1]
+        tables = [folder / tables_file(ordinal, group) for ordinal in range(len(parts))] if signature.tables else []
+        models.setdefault(signature.model, []).append(ServerFiles(signature, parts, tables))
         group += 1
-    non_finite = [_write(folder / file(model), tensors, aliases[model]) for model, tensors in models.items()]
+    non_finite = [write_model(groups, folder / file(model)).non_finite for model, groups in models.items()]
     for part in folder.glob(shard_file("*")):
         part.unlink()
     return next(filter(None, non_finite), None)
 
 
-def _write(path: Path, tensors: Mapping[str, _Sliced], aliases: Mapping[str, str]) -> str | None:
-    """Write one model, and return the name of its first non-finite tensor. Trained ones come first."""
+def write_model(groups: Sequence[ServerFiles], path: Path) -> Written:
+    """Write the weights of one model, given its optimizer groups. Raises OSError, or ValueError for a missing part."""
+    tensors: dict[str, _Sliced] = {}
+    aliases: dict[str, str] = {}
+    for signature, parameters, tables in groups:
+        stored = {name: piece for part in parameters for name, piece in safetensors_files.contents(part)[0].items()}
+        tensors = _untrained(signature, stored) | tensors | _trained(signature, stored) | _tables(signature, tables)
+        aliases |= signature.aliases
     named = {**tensors, **{alias: tensors[name] for alias, name in aliases.items() if name in tensors}}
     non_finite = set[str]()
 
-    def pieces(name: str) -> Iterator[bytes]:
+    def pieces(name: str) -> Iterator[bytes | memoryview]:
         tensor = named[name]
-        for piece in tensor.slices:
-            data = piece.read()
+        for data in tensor.pieces():
             if not is_finite(data, tensor.info.dtype, allows_infinity=not tensor.is_trained):
                 non_finite.add(name)
             yield data
 
     safetensors_files.write(path, (_storable(replace(each.info, name=name)) for name, each in named.items()), pieces)
     in_order = sorted(tensors, key=lambda name: not tensors[name].is_trained)
-    return next((name for name in in_order if name in non_finite), None)
+    return Written(len(named), next((name for name in in_order if name in non_finite), None))
 
 
 def _storable(info: TensorInfo) -> TensorInfo:
@@ -130,11 +153,16 @@ def _digest(files: Iterable[Path]) -> str:
     return digest.hexdigest()
 
 
-def _pieces(folder: Path, group: int) -> dict[str, StoredTensor]:
-    parts = sorted(folder.glob(shard_file("*", group)))
-    if group == 0:  # The pattern also matches the files of other optimizer groups.
-        parts = [p for p in parts if p.name.count(".") == 1]
-    return {name: piece for part in parts for name, piece in safetensors_files.contents(part)[0].items()}
+def _reader(slices: Sequence[StoredTensor]) -> Callable[[], Iterable[bytes]]:
+    return partial(map, StoredTensor.read, slices)
+
+
+def _tables(signature: Signature, paths: Sequence[Path]) -> dict[str, _Sliced]:
+    stored = StoredTables(signature, paths)
+    return {
+        info.name: _Sliced(info, partial(stored.pieces, index), is_trained=True)
+        for index, info in enumerate(signature.tables)
+    }
 
 
 def _trained(signature: Signature, pieces: Mapping[str, StoredTensor]) -> dict[str, _Sliced]:
@@ -144,14 +172,16 @@ def _trained(signature: Signature, pieces: Mapping[str, StoredTensor]) -> dict[s
         if colon and index.isdigit():
             slices.setdefault(int(index), {})[int(start)] = piece
     return {
-        info.name: _Sliced(info, [piece for _, piece in sorted(slices.get(index, {}).items())], is_trained=True)
+        info.name: _Sliced(
+            info, _reader([piece for _, piece in sorted(slices.get(index, {}).items())]), is_trained=True
+        )
         for index, info in enumerate(signature.parameters)
     }
 
 
 def _untrained(signature: Signature, pieces: Mapping[str, StoredTensor]) -> dict[str, _Sliced]:
     return {
-        info.name: _Sliced(info, [pieces[info.name]] if info.name in pieces else [], is_trained=False)
+        info.name: _Sliced(info, _reader([pieces[info.name]] if info.name in pieces else []), is_trained=False)
         for info in signature.untrained
         if info.name not in signature.transient
     }

@@ -11,6 +11,7 @@ import numpy
 import torch
 from torch import optim
 
+from paceline.model.row_updates import ONLY_FOR_TABLES
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
@@ -40,7 +41,7 @@ DEVICE_ONLY = {"capturable", "fused"}  # These select kernels on the worker's de
 def check(optimizer: optim.Optimizer, allowed: Sequence[str] = ()) -> None:
     """Raise UsageError, with a suggested fix, if the server cannot rebuild this optimizer."""
     name = name_of(optimizer)
-    if not (name in OPTIMIZERS or (name in allowed and not _is_torchs(name))):
+    if not (name in OPTIMIZERS or name in ONLY_FOR_TABLES or (name in allowed and not _is_torchs(name))):
         hint = (
             "; an element-wise optimizer in a module that the servers can import can be allowed with "
             f"`parameterServer: {{optimizers: [{name}]}}`"
@@ -72,8 +73,13 @@ def name_of(optimizer: optim.Optimizer) -> str:
 
 def has_state(optimizer: optim.Optimizer) -> bool:
     """Return True if the optimizer has made a step, or has loaded the state of one that had."""
+    return any(map(has_stepped, optimizer.state.values()))
+
+
+def has_stepped(state: Mapping[str, Any] | None) -> bool:
+    """Return True if one parameter's state is the result of a step."""
     # Adagrad has its state from the start, with step 0; the others have none before their first step.
-    return any(state and state.get("step", 1) > 0 for state in optimizer.state.values())
+    return bool(state and state.get("step", 1) > 0)
 
 
 def settings(optimizer: optim.Optimizer) -> tuple[dict[str, Any], ...]:

@@ -15,6 +15,7 @@ ITEM_BYTES = {
 }
 MAX_BYTES = 1 << 48  # Per tensor.
 TRAINABLE = ("float64", "float32", "bfloat16", "float16")
+TABLE_FIELDS = ("tables", "table_groups")  # Left out of the JSON of a model without tables.
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,7 @@ class Signature:
 
     `parameters` are the ones that the optimizer updates, in the order of its parameter groups, and `groups` holds the
     group index of each. `frozen` are the other parameters. `aliases` maps each additional name of a tied tensor to its
-    first name.
+    first name. `tables` are the optimizer's embedding tables on parameter servers, which are not among `parameters`.
     """
 
     optimizer: str
@@ -57,27 +58,41 @@ class Signature:
     transient: tuple[str, ...]  # Buffers that are not in the state dict.
     aliases: dict[str, str]
     model: int = 0  # The model's index, in the order of each model's first `paceline.distribute()` call.
+    tables: tuple[TensorInfo, ...] = ()
+    table_groups: tuple[int, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON form that is used on the wire and in signature.json."""
-        return asdict(self)
+        return {key: value for key, value in asdict(self).items() if self.tables or key not in TABLE_FIELDS}
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> "Signature":
         """Parse the result of `to_json`. Raises ValueError if it is malformed."""
         try:
             tensors = {key: tuple(map(_tensor, value[key])) for key in ("parameters", "frozen", "buffers")}
-            return cls(
+            signature = cls(
                 str(value["optimizer"]),
                 tuple(dict(s) for s in value["settings"]),
                 groups=tuple(map(int, value["groups"])),
                 transient=tuple(map(str, value["transient"])),
                 aliases=dict(value["aliases"]),
                 model=int(value["model"]),
+                tables=tuple(map(_tensor, value.get("tables", ()))),
+                table_groups=tuple(map(int, value.get("table_groups", ()))),
                 **tensors,
             )
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
             raise ValueError(f"invalid model signature: {error}") from error
+        for info, group in zip(signature.tables, signature.table_groups, strict=True):
+            is_matrix = len(info.shape) == 2 and info.numel > 0 and info.dtype in TRAINABLE
+            if not is_matrix or not 0 <= group < len(signature.settings):
+                raise ValueError(f"{info.name[:40]} is not a valid table")
+        return signature
+
+    @property
+    def trained(self) -> tuple[TensorInfo, ...]:
+        """Return the parameters, then the tables."""
+        return self.parameters + self.tables
 
     @property
     def untrained(self) -> tuple[TensorInfo, ...]:
@@ -97,7 +112,7 @@ class Signature:
             return f"model number {other.model} instead of {self.model} in this call of paceline.distribute()"
         if self.optimizer != other.optimizer:
             return f"optimizer {other.optimizer} instead of {self.optimizer}"
-        for kind in ("parameters", "frozen", "buffers"):
+        for kind in ("tables", "parameters", "frozen", "buffers"):
             mine = getattr(self, kind)
             theirs = getattr(other, kind)
             for a, b in zip(mine, theirs, strict=False):
@@ -106,7 +121,7 @@ class Signature:
             if len(mine) != len(theirs):
                 extra = (mine + theirs)[min(len(mine), len(theirs)) :]
                 return f"{len(theirs)} {kind} instead of {len(mine)} (for example {extra[0].name})"
-        if self.groups != other.groups:
+        if (self.groups, self.table_groups) != (other.groups, other.table_groups):
             return "a different assignment of parameters to groups"
         names = [[s.keys() for s in signature.settings] for signature in (self, other)]
         if names[0] != names[1] or (self.settings != other.settings and not ignore_values):

@@ -26,6 +26,11 @@ def shard_file(ordinal: int | str, pair: int = 0) -> str:
     return f"weights-ps-{ordinal}{f'.{pair}' if pair else ''}.safetensors"
 
 
+def tables_file(ordinal: int, pair: int) -> str:
+    """Return the name of the file with one server's rows of an optimizer group's embedding tables."""
+    return f"weights-ps-{ordinal}.{pair}.tables.safetensors"
+
+
 def worker_file(rank: int, model: int = 0) -> str:
     """Return the name of the file with one worker's chunks of a sharded model."""
     return f"weights-worker-{rank}.{model}.safetensors"

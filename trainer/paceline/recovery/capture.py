@@ -15,7 +15,7 @@ from paceline.checkpoint.random_states import random_states, reseed, set_random_
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.data.position import DataPosition
-from paceline.model.description import trained_parameters
+from paceline.model.description import local_parameters, trained_parameters
 from paceline.recovery.host import OptimizerGroup, ResumeHost
 from paceline.recovery.script_state import ScriptState, group_settings, set_group_settings
 
@@ -47,7 +47,7 @@ class PendingSnapshot:
         self.is_last = is_last  # The training ends with this checkpoint.
         self._host = host
         is_compared = host.is_exact and not host.saves_with_snapshot
-        parameters = [trained_parameters(each.optimizer) for each in host.groups] if is_compared else []
+        parameters = [local_parameters(each.optimizer) for each in host.groups] if is_compared else []
         if sum(parameter.nbytes for own in parameters for parameter in own) > MAX_CHANGED_BYTES:
             parameters = []
         self._saved = [[parameter.detach().clone() for parameter in own] for own in parameters]
@@ -58,7 +58,7 @@ class PendingSnapshot:
         return replace(
             capture_for_checkpoint(script, self._host, data),
             changed_parameters=[
-                _changed(trained_parameters(group.optimizer), saved)
+                _changed(local_parameters(group.optimizer), saved)
                 for group, saved in zip(self._host.groups, self._saved, strict=False)
             ],
             changed_untrained=self._changed_untrained(script),
@@ -118,10 +118,10 @@ def apply_to_model(snapshot: WorkerSnapshot, host: ResumeHost) -> None:
     optimizers = [group.optimizer for group in host.groups]
     for optimizer, settings in zip(optimizers, snapshot.param_groups, strict=False):
         set_group_settings(optimizer, settings)
-    parameters = [trained_parameters(optimizer) for optimizer in optimizers]
-    for own, flags in zip(parameters, snapshot.requires_grad, strict=False):
-        for parameter, flag in zip(own, flags, strict=False):
+    for optimizer, flags in zip(optimizers, snapshot.requires_grad, strict=False):
+        for parameter, flag in zip(trained_parameters(optimizer), flags, strict=False):
             parameter.requires_grad_(flag)
+    parameters = [local_parameters(optimizer) for optimizer in optimizers]
     for optimizer, own, states in zip(optimizers, parameters, snapshot.loaded_optimizer_states, strict=False):
         if states is not None:
             optimizer.state = defaultdict(dict, {own[index]: state for index, state in states.items()})

@@ -81,6 +81,7 @@ def _digest(state: Mapping[Any, Mapping[str, Any]]) -> str:
     found = xxh3_64()
     for parameter, values in state.items():
         for name, value in values.items():
-            sample = local(value).flatten()[:SAMPLE].tolist() if isinstance(value, torch.Tensor) else value
+            has_values = isinstance(value, torch.Tensor) and not value.is_meta
+            sample = local(value).flatten()[:SAMPLE].tolist() if has_values else value
             found.update(f"{parameter} {name} {sample}".encode())
     return found.hexdigest() if state else ""

@@ -22,6 +22,7 @@ DETAILED = Level.DETAILED
 STANDARD = Level.STANDARD
 SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 FEW_SECONDS = (0.005, 0.025, 0.1, 0.5, 1, 5, 30)  # Worker latency buckets at level Standard.
+PULL_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 5)
 STALENESS = (0, 1, 2, 4, 8, 16, 32, 64, 128)  # updates
 COUNTS = (1, 2, 4, 8, 12, 16, 24, 28, 32, 64, 128, 256)  # workers
 # Level Standard merges the phases into four: data, compute, send and wait.
@@ -110,8 +111,17 @@ INFO = Metric(
     ("device", "backend", "torch", "version", "node"),
     level=DETAILED,
 )
+PULL_LATENCY = Metric(
+    "paceline_worker_pull_latency_seconds",
+    H,
+    "Time from requesting rows of embedding tables until those of all servers have arrived.",
+    buckets=PULL_SECONDS,
+    level=DETAILED,
+    only="embedding tables",
+)
 WORKER = (
     LATENCY,
+    PULL_LATENCY,
     PHASE,
     STEPS,
     STEP,
@@ -222,6 +232,20 @@ LAST_SEEN = Metric(
     level=DETAILED,
 )
 APPLY = Metric("paceline_server_apply_seconds", H, "Duration of one update.", buckets=SECONDS, only="parameter server")
+PULL = Metric(
+    "paceline_server_pull_seconds",
+    H,
+    "Time to read the rows of one request, including any wait for an update.",
+    buckets=PULL_SECONDS,
+    only="embedding tables",
+)
+ROWS = Metric(
+    "paceline_server_table_rows_total",
+    C,
+    "Distinct rows of embedding tables in the workers' requests: pulled and pushed.",
+    ("direction",),
+    only="embedding tables",
+)
 LOCK_WAIT = Metric(
     "paceline_server_lock_wait_seconds_total",
     C,
@@ -324,6 +348,8 @@ SERVER = (
     OUTER_GAIN,
     LAST_SEEN,
     APPLY,
+    PULL,
+    ROWS,
     LOCK_WAIT,
     QUEUE,
     CONNECTED,

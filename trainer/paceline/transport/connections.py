@@ -42,6 +42,8 @@ CONNECTIONS = {
                     FrameKind.JOIN,
                     FrameKind.COMMIT,
                     FrameKind.ASK_STATE,
+                    FrameKind.PULL,
+                    FrameKind.ROWS,
                 }
             ),
             most=2 * MAX_OPTIMIZER_GROUPS,

@@ -78,6 +78,8 @@ class FrameKind(IntEnum):
     # coordinator -> worker, before READY: a replacement coordinator requests what the lost one knew. Reply: AGAIN,
     # JSON: one part in `told`, and whether `more` follow
     AGAIN = 30
+    PULL = 31  # worker -> server, bytes: ids in embedding tables, to be read as of `version`. Reply: ROWS
+    ROWS = 32  # both directions, bytes: rows of embedding tables, or their gradients; worker 0's initial rows in step 0
 
 
 # These marks plus the strings count each JSON element at least once, and memory-hungry elements more than once.
@@ -109,6 +111,8 @@ BULK = {
     FrameKind.PARAMETERS,
     FrameKind.STATICS,
     FrameKind.STATE,
+    FrameKind.PULL,
+    FrameKind.ROWS,
 }
 
 

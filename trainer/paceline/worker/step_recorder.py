@@ -10,10 +10,11 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from paceline._torch.optimizer_hooks import on_step
+from paceline._torch.remote_tensors import is_remote
 from paceline.control.collectives.store_client import StoreClient
 from paceline.data.position import Iteration
 from paceline.data.sampling import fingerprint
-from paceline.model.description import trained_parameters
+from paceline.model.description import local_parameters, trained_parameters
 from paceline.model.weight_checksum import checksums
 from paceline.recovery.check_files import CheckPlan, StepRecord
 from paceline.telemetry.worker.input_checksums import StepInputs
@@ -81,13 +82,17 @@ class StepRecorder:
             return
         rates = (group.get("lr") for group in optimizer.param_groups)
         buffers = (buffer for buffer in model.buffers() if buffer.layout is torch.strided)
+        # A table's rows are on the servers, but its gradient differs once they do.
+        gradients = (each.grad for each in trained_parameters(optimizer) if is_remote(each))
+        rows = (gradient.coalesce().values() for gradient in gradients if gradient is not None)
+        tensors = [*local_parameters(optimizer), *buffers, *rows]
         record = StepRecord(
             worker=self._store.rank,
             step=step,
             epoch=self._epoch,
             inputs=inputs.checksum(),
             learning_rates=", ".join(dict.fromkeys(f"{float(rate):.12g}" for rate in rates if rate is not None)),
-            weights=fingerprint(checksums([*trained_parameters(optimizer), *buffers]).tolist()),
+            weights=fingerprint(checksums(tensors).tolist() if tensors else []),
         )
         self._plan.append(record)
         if step >= self._plan.last_step:

@@ -35,7 +35,8 @@ from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts, StepLoop
-from paceline.model.description import is_sharded, trained_parameters, warn_of_modules_outside
+from paceline.model import embeddings
+from paceline.model.description import is_sharded, local_parameters, trained_parameters, warn_of_modules_outside
 from paceline.recovery.check_files import CheckPlan
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.legacy_replay import is_legacy_replay
@@ -175,6 +176,8 @@ class Training:
         if self.trainer and self.trainer.is_sharded != is_sharded(model, trained_parameters(optimizer)):
             raise UsageError(MIXED)
         sharding.reshard(model)
+        if self.launch.spec.ring or self.launch.spec.knobs.local is not None:
+            embeddings.materialize(model, optimizer)
         warn_of_modules_outside(model, optimizer)
         self._gpu.check_used(model.parameters())
         self._models.append(model)
@@ -459,7 +462,7 @@ class Training:
 
     def _check_final_weights(self) -> None:
         if self.trainer and self.trainer.is_exact and self.trainer.has_loaded_weights():
-            parameters = [parameter for optimizer in self._optimizers for parameter in trained_parameters(optimizer)]
+            parameters = [parameter for optimizer in self._optimizers for parameter in local_parameters(optimizer)]
             remembers = self.script.framework is not None or self.script.depends_on_weights(())
             forgotten_steps = 0 if remembers else self.resume.restored_steps(0)
             final_weights.check(parameters, self.store_client, forgotten_steps)

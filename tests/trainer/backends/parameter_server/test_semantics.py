@@ -128,14 +128,14 @@ def test_optimizer_keeps_type_hooks_and_scheduler() -> None:
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * 0.1**3)
 
 
-def test_sparse_gradients_are_refused() -> None:
-    model = nn.Embedding(10, 4, sparse=True)
+def test_sparse_gradient_of_another_parameter_is_refused() -> None:
+    model = nn.Embedding(10, 4)
 
     def use(model: nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
-        model(torch.tensor([1, 2])).sum().backward()
+        nn.functional.embedding(torch.tensor([1, 2]), model.weight, sparse=True).sum().backward()
         optimizer.step()
 
-    with pytest.raises(UsageError, match="sparse"):
+    with pytest.raises(UsageError, match="is sparse, but it is not the weight of an Embedding"):
         distributed(model, torch.optim.SGD(model.parameters(), lr=0.1), use)
 
 

@@ -70,7 +70,7 @@ class AllReduceBackend(TrainingBackend):
         self.publishes_snapshots = self._is_repairable
         self._member = RingMember(
             launch,
-            Observer(model, parameters, telemetry.clock, telemetry.injected_delay, self._on_backward(model)),
+            Observer(model, parameters[0].device, telemetry.clock, telemetry.injected_delay, self._on_backward(model)),
             signature,
             telemetry,
             gradient_bytes(parameters),

@@ -50,7 +50,7 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
             self._learner.close()
 
     def _server_optimizer(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        refuse_modules(model, self.launch.world_size, sends_gradients=False)
+        refuse_modules(model, self.launch.world_size)
         if self.learner_size > 1 and isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError(
                 "LBFGS depends on each process's own loss; with local steps, set workers.processesPerReplica to 1"

@@ -181,7 +181,7 @@ class NativeBackend(Backend):
         telemetry = self.telemetry
         on_backward = self._backward_started if self._times_backward else None
         module = torch.nn.Module() if model is None else model
-        observer = Observer(module, timed, telemetry.clock, telemetry.injected_delay, on_backward)
+        observer = Observer(module, timed[0].device, telemetry.clock, telemetry.injected_delay, on_backward)
         member = RingMember(self.launch, observer, signature, telemetry, self._gradient_bytes, None, self._store)
         member.join(connections, timed[0].device, dist.get_backend() if dist.is_initialized() else "")
         member.reporter.report(self._early_values)

@@ -7,6 +7,7 @@ import msgspec
 
 from paceline.checkpoint.storage import folder_probe
 from paceline.control.messages import ModelHello
+from paceline.model.embeddings import SeededTable
 from paceline.transport.messages import Hello, Message
 
 MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
@@ -17,6 +18,7 @@ class LaneHello(ModelHello, frozen=True):
 
     lane: int
     group: int = msgspec.field(name="pair")
+    tables: tuple[SeededTable | None, ...] = ()  # The initial values of each table; None if worker 0 sends its rows.
 
 
 class LaneReady(Message, frozen=True):
@@ -33,7 +35,7 @@ class PushEnd(Message, frozen=True):
     unscale: Annotated[float, msgspec.Meta(gt=0, le=sys.float_info.max)] = 1.0  # 1 / the GradScaler's scale.
     found_inf: bool = False  # A GradScaler found an infinite gradient.
     max_norm: Annotated[float, msgspec.Meta(gt=0)] | None = None  # The script's clipping limit.
-    not_finite: int | None = None  # The first parameter with a non-finite gradient.
+    not_finite: int | None = None  # The first with a non-finite gradient. Tables are numbered after the parameters.
     changed: tuple[int, ...] = ()  # The parameters that the script may have changed since the last reply.
     certain: tuple[int, ...] = ()  # Those that it has certainly changed.
     has_state: bool = msgspec.field(default=False, name="state")  # The script has loaded an optimizer state.

@@ -17,6 +17,7 @@ from paceline.backends.parameter_server.server.leader_connection import GONE_SEC
 from paceline.backends.parameter_server.server.merging import Merging
 from paceline.backends.parameter_server.server.ordering import Ordering
 from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.backends.parameter_server.server.update_counter import UpdateCounter
 from paceline.backends.parameter_server.server.worker_connections import WorkerConnections, own_shard
 from paceline.checkpoint.resume_point import ResumePoint
@@ -152,12 +153,10 @@ class ParameterService(ServerShell):
         with self._executors_lock:
             if group not in self.executors:
                 others = [executor.shard.signature for executor in self.executors.values()]
-                self.executors[group] = self._new_executor(group, own_shard(self.launch, signature, others))
+                self.executors[group] = self._new_executor(group, *own_shard(self.launch, signature, others))
             return self.executors[group]
 
-    def _new_executor(self, group: int, shard: Shard) -> Executor:
-        others = [executor.shard for executor in self.executors.values()]
-        self.metrics.set(metrics.PARAMETER_BYTES, sum(b.nbytes for s in (*others, shard) for b in s.buckets))
+    def _new_executor(self, group: int, shard: Shard, tables: TableShard | None) -> Executor:
         gradients = self.launch.spec.gradients
         local = self.knobs.local
         rules = UpdateRules(
@@ -169,7 +168,12 @@ class ParameterService(ServerShell):
             replicate=self.replication.replicate(group) if self.replication else None,
             merging=Merging(shard, local, partial(self.metrics.set, metrics.OUTER_GAIN)) if local else None,
         )
-        executor = Executor(shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, group))
+        executor = Executor(
+            shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, group), tables=tables
+        )
+        executors = (*self.executors.values(), executor)
+        dense = sum(bucket.nbytes for each in executors for bucket in each.shard.buckets)
+        self.metrics.set(metrics.PARAMETER_BYTES, dense + sum(each.tables.nbytes for each in executors if each.tables))
         self.checkpoints.prepare(executor, group)
         return executor
 

@@ -77,7 +77,7 @@ class ShardedBackend(TrainingBackend):
         self._gradient_bytes = gradient_bytes(parameters)
         device = setup.device_of(model, parameters)
         timed = [torch.empty(0, dtype=torch.float32, device=device)]
-        observer = Observer(model, timed, telemetry.clock, telemetry.injected_delay, self._backward_started)
+        observer = Observer(model, timed[0].device, telemetry.clock, telemetry.injected_delay, self._backward_started)
         if division.workers < launch.world_size:
             observer.inputs.stop()
         if 0 not in ranks:

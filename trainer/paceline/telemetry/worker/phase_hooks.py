@@ -1,7 +1,7 @@
 """Time the forward and backward phases of a step with hooks on the model."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
@@ -30,14 +30,14 @@ class Observer:
     def __init__(
         self,
         model: torch.nn.Module,
-        parameters: Sequence[torch.Tensor],
+        device: torch.device,
         clock: PhaseClock,
         injected_delay: InjectedDelay,
         backward_begins: Callable[[], None] | None = None,
     ) -> None:
         self.clock = clock
         self._injected_delay = injected_delay
-        self.device = parameters[0].device
+        self.device = device
         if devices.has_streams(self.device):
             clock.follow(DeviceTimeline(self.device))
         self._stamps_gradients = devices.has_streams(self.device) and autograd.can_time_backward()

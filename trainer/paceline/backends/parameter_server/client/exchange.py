@@ -4,7 +4,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import is_not
 from typing import Any, NamedTuple
 
@@ -16,10 +16,11 @@ from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.backends.parameter_server.client.parameter_targets import Targets
 from paceline.backends.parameter_server.client.shard_connection import Commit, PushAnswer, ShardConnection, answers
+from paceline.backends.parameter_server.client.table_group import TableGroup
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
 from paceline.backends.parameter_server.messages import PushEnd
 from paceline.model import optimizer_state, optimizers
-from paceline.model.description import trained_parameters
+from paceline.model.description import local_parameters, trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -84,7 +85,7 @@ class Exchange:
 
     If `is_watched` is True, the script's changes to parameters between steps are applied for all workers. `encode`
     compresses a bucket of gradients. `called` returns the version at which the servers last warned that this worker is
-    late.
+    late. `tables` are the optimizer's embedding tables, if it has any.
     """
 
     def __init__(
@@ -97,7 +98,9 @@ class Exchange:
         is_watched: bool = True,
         encode: Encode | None = None,
         called: Callable[[], int] = lambda: 0,
+        tables: TableGroup | None = None,
     ) -> None:
+        self.tables = tables
         self.launch = launch
         self.group = group
         self._observer = observer
@@ -109,11 +112,16 @@ class Exchange:
         self._injected_delay = telemetry.injected_delay
         gradients = launch.spec.gradients
         self._plan = group.signature.plan(launch.spec.server.replicas, gradients.bucket_bytes)
-        self.parameters = trained_parameters(group.optimizer)
-        if gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
+        self.parameters = local_parameters(group.optimizer)
+        self._trained = trained_parameters(group.optimizer)
+        if gradients.encoding is not Encoding.FLOAT32 and tables:
+            log.warning("gradients.encoding has no effect on the rows of embedding tables")
+        elif gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
             log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")
         self._targets = Targets(self.parameters)
         self._connections = self._connect()
+        if tables:
+            tables.sources = [connection for connection in self._connections if connection.number == 0]
         self.untrained = UntrainedChanges(group.model, group.signature)
         self.untrained.leave_out(others)
         self.version = 0
@@ -128,7 +136,7 @@ class Exchange:
         self._first = True  # This process has not sent a step yet.
         self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
         self.save_last = False  # The training ends with that checkpoint.
-        self.update_seconds = 0.0  # The latest update on the slowest server.
+        self.update_seconds = 0.0  # The latest update on the slowest server, and the last step's pulls.
         self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
         self.gradients = GradientBuckets(
@@ -169,7 +177,11 @@ class Exchange:
         read_changed = self._start_comparison(changed)
         read_untrained = self.untrained.start_comparison()
         read_scaling = start_scaling(self.group.optimizer)
+        checks = self.launch.spec.gradients.on_non_finite.checks_gradients
+        rows = self.tables.gradients(self.group.optimizer, checks) if self.tables else None
         absent, not_finite, late = self.gradients.finish(was_unscaled(self.group.optimizer))
+        if rows and not_finite is None and rows.not_finite is not None:
+            not_finite = len(self.parameters) + rows.not_finite
         scaled = read_scaling()
         untrained = read_untrained()
         changed = read_changed()
@@ -203,13 +215,18 @@ class Exchange:
         if not self._is_watched:  # Copy them, because the script may continue before they are sent.
             packed = {number: memoryview(bytes(data)) for number, data in packed.items()}
             self.untrained.mark_sent()
-        return PendingPush(self._send_commits(self._header(FrameKind.COMMIT), payload, packed), changed, began)
+        header = self._header(FrameKind.COMMIT)
+        if self.tables:  # A gradient is as stale as its oldest prefetched rows.
+            header = replace(header, version=self.tables.oldest_version)
+        commits = self._send_commits(header, payload, packed, rows.payloads if rows and not late else ())
+        return PendingPush(commits, changed, began)
 
     def take(self, push: PendingPush) -> LastStep:
         """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
         self.update_seconds = max(answer.outcome.update_seconds for answer in found)
+        self.update_seconds += self.tables.server_seconds if self.tables else 0.0
         if found[0].outcome.reason == NONFINITE:
             report_overflow(self.group.optimizer)
         self._warn_if_ignored(found[0], push.changed)
@@ -285,6 +302,8 @@ class Exchange:
         if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
             self._close()
             return
+        for table in self.tables.tables if self.tables else ():
+            table.check_unchanged(in_place_only=True)
         changed = self._still_fitting(changed or self._watcher.changes())
         untrained = self.untrained.changed_at_the_end()
         if not self.launch.spec.knobs.waits_for_all:  # This worker's parameters may be stale.
@@ -326,7 +345,9 @@ class Exchange:
         group = self.group
         delay = self._injected_delay
         return [
-            ShardConnection(self.launch, group.number, group.signature, shard, number, self._targets, retried, delay)
+            ShardConnection(
+                self.launch, group.number, group.signature, shard, number, self._targets, retried, delay, self.tables
+            )
             for shard in self._plan
             for number in range(count)
         ]
@@ -335,6 +356,8 @@ class Exchange:
         self._targets.load()
         untrained = self.untrained.everything() if self.launch.ordinal == 0 else {}
         self._install(self._commit(self._header(FrameKind.JOIN, step=0), None, untrained), joining=True)
+        if self.tables:
+            self.tables.drop_initial_rows()
 
     @property
     def is_restarted_replacement(self) -> bool:
@@ -347,6 +370,8 @@ class Exchange:
 
     def _replay(self) -> LastStep:
         """Skip the update of a replayed step. The step runs only for its effects on the script's own objects."""
+        if self.tables:
+            self.tables.set_version(self.version, keeps_prefetched=False)
         if not self._is_early:
             self.number += 1
             self.steps_to_replay -= 1
@@ -359,7 +384,7 @@ class Exchange:
         optimizer = self.group.optimizer
         settings = self.group.signature.settings
         now = trained_parameters(optimizer)
-        if len(now) != len(self.parameters) or any(map(is_not, now, self.parameters)):
+        if len(now) != len(self._trained) or any(map(is_not, now, self._trained)):
             raise UsageError(ADDED_LATE)
         if len(optimizer.param_groups) != len(settings):
             raise UsageError(ADDED_LATE)
@@ -424,13 +449,21 @@ class Exchange:
     def _commit(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[PushAnswer]:
         return answers(self._send_commits(header, payload, untrained))
 
-    def _send_commits(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[Commit]:
+    def _send_commits(
+        self,
+        header: Header,
+        payload: PushEnd | None,
+        untrained: dict[int, memoryview],
+        rows: Sequence[list[memoryview]] = (),
+    ) -> list[Commit]:
         self._targets.refresh()
         commits = []
         for connection in self._connections:
             has_state = connection.carries_state and payload is not None and payload.has_state
             state = self._state(connection) if has_state else b""
             commit = Commit(header, payload, untrained if connection.carries_untrained else {}, state)
+            if rows and connection.number == 0:
+                commit.rows = rows[connection.shard.ordinal]
             commits.append(commit)
             connection.commit(commit)
         return commits
@@ -470,6 +503,8 @@ class Exchange:
                 self.untrained.install(answer.untrained)
         self._targets.finish()
         self.version = found[0].version
+        if self.tables:
+            self.tables.set_version(self.version, keeps_prefetched=found[0].accepted and not joining)
         self._lowest = found[0].outcome.lowest
         self.reached = max(self.reached, found[0].outcome.reached)
         self.local_steps = max(answer.outcome.local for answer in found)

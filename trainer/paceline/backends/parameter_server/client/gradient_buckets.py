@@ -245,8 +245,8 @@ class GradientBuckets:
         if gradient.layout is not torch.strided:
             name = self._signature.parameters[index].name
             raise UsageError(
-                f"the gradient of {name} is sparse, but parameter servers accept only dense ones; remove sparse=True, "
-                f"or use topology {WITHOUT_SERVERS}"
+                f"the gradient of {name} is sparse, but it is not the weight of an Embedding or EmbeddingBag with "
+                f"sparse=True in the distributed model; make it one, or use topology {WITHOUT_SERVERS}"
             )
         if not gradient.is_cpu:
             return None

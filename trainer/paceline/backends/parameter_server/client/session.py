@@ -16,6 +16,7 @@ from paceline.backends.parameter_server.client.session_exchange import SessionEx
 from paceline.backends.parameter_server.messages import VersionNotice
 from paceline.control.client import ControlClient
 from paceline.control.server_line import ServerLine
+from paceline.model import embeddings
 from paceline.model.description import describe, trained_parameters, warn_of_frozen
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.recovery.resume import Phase
@@ -75,14 +76,17 @@ class ServerSession(TrainingBackend, Generic[E]):
         self._check_not_trained_twice(model, optimizer)
         self.resume.check_group(number)
         server_optimizer = self._server_optimizer(model, optimizer)
-        warn_of_frozen(trained_parameters(optimizer))
+        tables = self._table_weights(model, optimizer)
+        warn_of_frozen(parameter for parameter in trained_parameters(optimizer) if parameter not in tables)
         models = list(dict.fromkeys([*(other.group.model for other in self.exchanges), model]))
         is_known = any(other.group.model is model for other in self.exchanges)
-        signature = describe(model, server_optimizer, models.index(model), is_known)
+        signature = describe(model, server_optimizer, models.index(model), is_known, tables)
         if number == 0:
             clock = self.telemetry.clock
             delay = self.telemetry.injected_delay
-            self._observer = Observer(model, trained_parameters(optimizer), clock, delay, self._backward_started)
+            first = trained_parameters(optimizer)[0]
+            device = embeddings.device_of(model) if first.is_meta else first.device
+            self._observer = Observer(model, device, clock, delay, self._backward_started)
         elif not is_known:
             self._observer.watch(model)
         others = {parameter for other in self.exchanges for parameter in other.parameters}
@@ -91,7 +95,7 @@ class ServerSession(TrainingBackend, Generic[E]):
             self._start_reporting(exchange, total_steps)
             self._start_resume()
         for other in self.exchanges:
-            other.untrained.leave_out(set(exchange.parameters))
+            other.untrained.leave_out({*exchange.parameters, *tables})
         self.exchanges.append(exchange)
         self._records.append(StepRecords(self.telemetry, self.reporter, self._observer))
         self._resume_exchange(exchange)
@@ -202,6 +206,11 @@ class ServerSession(TrainingBackend, Generic[E]):
         would_differ = self.is_exact and self.script.depends_on_weights(trained)
         self.control.publish_snapshot(step, replayed_groups, b"" if would_differ else state)
 
+    def _table_weights(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+        """Return the model's weights that the servers hold by row. Raises UsageError for one that they cannot."""
+        del model, optimizer
+        return set()
+
     def _backward_started(self) -> None:
         """Handle the start of a backward pass through the first model."""
 
@@ -214,7 +223,7 @@ class ServerSession(TrainingBackend, Generic[E]):
 
     def _start_reporting(self, exchange: E, total_steps: int | None) -> None:
         telemetry = self.telemetry
-        telemetry.describe(exchange.parameters[0].device, "paceline", self.launch.node)
+        telemetry.describe(self._observer.device, "paceline", self.launch.node)
         nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
         self.reporter = telemetry.reporter(self._observer.device, nbytes, total_steps)
         self.control = ControlClient(self.launch, exchange.group.signature, self.reporter, telemetry.clocks_compared)
@@ -261,7 +270,9 @@ class ServerSession(TrainingBackend, Generic[E]):
         if any(exchange.group.optimizer is optimizer for exchange in self.exchanges):
             raise UsageError(ALREADY_DISTRIBUTED)
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        already_trained = {parameter for exchange in self.exchanges for parameter in exchange.parameters}
+        already_trained = {
+            parameter for exchange in self.exchanges for parameter in trained_parameters(exchange.group.optimizer)
+        }
         seen = set()
         for parameter in trained_parameters(optimizer):
             name = names.get(parameter, "a parameter")

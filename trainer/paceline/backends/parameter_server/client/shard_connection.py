@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -16,8 +16,11 @@ from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.client.gradient_encoder import GradientEncoder
 from paceline.backends.parameter_server.client.parameter_targets import Targets
+from paceline.backends.parameter_server.client.row_layout import PullJob
+from paceline.backends.parameter_server.client.table_group import TableGroup
 from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd, PushOutcome
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
+from paceline.backends.parameter_server.row_codec import SECONDS
 from paceline.control.own_process import OwnProcess
 from paceline.model import optimizer_state
 from paceline.model.signature import Signature
@@ -30,9 +33,10 @@ from paceline.transport.frames import FrameKind, Header
 from paceline.transport.messages import Message, parse
 from paceline.transport.retries import persist
 from paceline_core.buckets import Bucket, ShardPlan
-from paceline_core.errors import PacelineError, PeerLost, ProtocolError
+from paceline_core.errors import PacelineError, PeerLost, ProtocolError, UsageError
 from paceline_core.launch import Launch, Slowed
 
+T = TypeVar("T")
 BLAME_SECONDS = 1.0  # After one connection fails, how long another may take to learn the cause.
 MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
 DIRECT_BYTES = 64 << 10  # Smaller slices cost less to copy than to receive one by one.
@@ -61,10 +65,11 @@ class Commit:
     payload: PushEnd | None  # None for a join, and for a request for the optimizer state.
     untrained: dict[int, memoryview] = field(default_factory=dict)
     state: bytes = b""  # The optimizer state, if the script has loaded one.
+    rows: list[memoryview] | None = None  # The gradients of embedding tables.
     answer: "Future[PushAnswer]" = field(default_factory=Future)
 
 
-Job = tuple[Header, list[memoryview], Sequence[Any]] | Commit | None
+Job = tuple[Header, list[memoryview], Sequence[Any]] | Commit | PullJob | None
 
 
 class ShardConnection:
@@ -84,6 +89,7 @@ class ShardConnection:
         targets: Targets,
         retried: Callable[[], None],
         injected_delay: InjectedDelay,
+        tables: TableGroup | None = None,
     ) -> None:
         self.launch = launch
         self.shard = shard
@@ -91,6 +97,7 @@ class ShardConnection:
         self.buckets = range(number, len(shard.buckets), launch.spec.gradients.connections)
         self.carries_untrained = shard.ordinal == 0 and number == 0
         self.carries_state = number == 0
+        self._tables = tables if number == 0 else None
         self._group = group
         self._signature = signature
         self._targets = targets
@@ -128,6 +135,15 @@ class ShardConnection:
         self._own.check("step() of a distributed optimizer")
         self._jobs.put(commit)
 
+    def pull(self, job: PullJob) -> None:
+        """Queue a request for rows of embedding tables."""
+        self._own.check("a lookup in a table on the servers")
+        if not self._thread.is_alive():
+            raise UsageError(
+                "a table's rows cannot be read after the worker has left; read them before the script ends"
+            )
+        self._jobs.put(job)
+
     def close(self) -> None:
         """Close the connection and stop the thread."""
         self._jobs.put(None)
@@ -139,6 +155,8 @@ class ShardConnection:
             if isinstance(job, Commit):
                 self._finish(job, problem)
                 problem = None
+            elif isinstance(job, PullJob):
+                self._pull(job)
             else:
                 try:
                     self._send_early(*job)
@@ -152,9 +170,7 @@ class ShardConnection:
             if problem is not None:
                 raise problem
             _wait_for(self._targets.transfers)
-            answer = persist(
-                partial(self._exchange, commit), self.launch.timeouts.retry, self._retried, lambda: self._since
-            )
+            answer = self._request(commit.header, partial(self._commit, commit))
         except Exception as error:
             self._pushed.clear()
             commit.answer.set_exception(error)  # It is raised in the training thread.
@@ -163,6 +179,22 @@ class ShardConnection:
             if self._codecs and commit.payload is not None:
                 self._encoder.end_step(answer.accepted, frozenset(commit.payload.absent))
             commit.answer.set_result(answer)
+
+    def _pull(self, job: PullJob) -> None:
+        header = Header(
+            FrameKind.PULL, self._training, self.launch.ordinal, self.launch.incarnation, version=job.version
+        )
+
+        def exchange(channel: Channel) -> float:
+            seconds = bytearray(SECONDS.size)
+            channel.send(header, job.payload)
+            channel.into(channel.expect(FrameKind.ROWS), memoryview(seconds), *job.targets)
+            return float(SECONDS.unpack(seconds)[0])
+
+        try:
+            job.answer.set_result((self._request(header, exchange), time.perf_counter()))
+        except Exception as error:
+            job.answer.set_exception(error)  # It is raised where the rows are used.
 
     def _send_early(self, header: Header, pieces: list[memoryview], transfers: Sequence[Any]) -> None:
         _wait_for(transfers)
@@ -176,28 +208,34 @@ class ShardConnection:
         except PeerLost:
             self._drop()  # The commit reconnects and repeats the whole push.
 
-    def _exchange(self, commit: Commit) -> PushAnswer:
+    def _request(self, header: Header, exchange: Callable[[Channel], T]) -> T:
+        """Make a request, and repeat it on a new connection if this one breaks."""
+        attempt = partial(self._attempt, header, exchange)
+        return persist(attempt, self.launch.timeouts.retry, self._retried, lambda: self._since)
+
+    def _attempt(self, header: Header, exchange: Callable[[Channel], T]) -> T:
         try:
             if self._channel is None:
                 self._since = math.inf
-                self._channel = self._connect(commit)
+                self._channel = self._connect(header)
                 self._since = time.monotonic()
                 self._resend()
-            return self._commit(self._channel, commit)
+            return exchange(self._channel)
         except PacelineError:
             self._drop()
             raise
 
-    def _connect(self, commit: Commit) -> Channel:
-        joining = commit.header.kind is FrameKind.JOIN
+    def _connect(self, header: Header) -> Channel:
+        joining = header.kind is FrameKind.JOIN
         limit = self.launch.start_limit if joining else self.launch.step_limit
         address = self.launch.servers[self.shard.ordinal]
         connect_timeout = limit if joining else self.launch.timeouts.reconnect
         channel = endpoint.connect(
             address, self._training, self._peer, self.launch.tls, connect_timeout, limit.plus(MARGIN_SECONDS)
         )
-        hello = replace(commit.header, kind=FrameKind.HELLO)
-        introduction = LaneHello(WORKER, "lane", self._signature.to_json(), self.number, self._group)
+        hello = replace(header, kind=FrameKind.HELLO)
+        seeded = self._tables.seeded() if self._tables else ()
+        introduction = LaneHello(WORKER, "lane", self._signature.to_json(), self.number, self._group, seeded)
         self._initialised = parse(channel.introduce(hello, introduction), LaneReady).initialised
         return channel
 
@@ -206,12 +244,16 @@ class ShardConnection:
         for header, pieces in self._pushed.values():
             self._channel.send(header, pieces)
 
-    def _commit(self, channel: Channel, commit: Commit) -> PushAnswer:
+    def _commit(self, commit: Commit, channel: Channel) -> PushAnswer:
         joining = commit.header.kind is FrameKind.JOIN
         if joining and self.launch.ordinal == 0 and not self._initialised:
             for index in self.buckets:
                 pieces = self._targets.pieces(self.shard.buckets[index])
                 channel.send(replace(commit.header, kind=FrameKind.INITIAL, bucket=index), pieces)
+            for pieces in self._tables.initial_rows(self.shard.ordinal) if self._tables else ():
+                channel.send(replace(commit.header, kind=FrameKind.ROWS), pieces)
+        if commit.rows is not None:
+            channel.send(replace(commit.header, kind=FrameKind.ROWS), commit.rows, more=True)
         if commit.untrained and not (joining and self._initialised):
             channel.send(replace(commit.header, kind=FrameKind.STATICS), untrained_codec.encode(commit.untrained))
         if commit.state:
@@ -237,7 +279,7 @@ class ShardConnection:
     def _slow_down(self, channel: Channel) -> None:
         """Throttle the next push by the injected delay."""
         seconds = self._injected_delay.seconds()
-        if self._injected_delay.part is Slowed.SEND and seconds > 0:
+        if self._injected_delay.part is Slowed.SEND and seconds > 0 and self.buckets:
             channel.pace(sum(self.shard.buckets[i].nbytes for i in self.buckets) / seconds)
 
     def _short_answer(self, channel: Channel, commit: Commit, sent: float) -> PushAnswer:

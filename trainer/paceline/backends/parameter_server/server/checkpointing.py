@@ -7,6 +7,7 @@ from functools import partial
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.table_checkpoints import PartWithTables
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.checkpoint import part_writer, weights
 from paceline.checkpoint.part_report import PartReport
@@ -105,12 +106,16 @@ class ShardCheckpoints(CheckpointController):
         return here <= pushed
 
     def write_part(self, group: int, executor: Executor, save: Save) -> None:
-        """Copy an optimizer group's part and queue it for writing. Runs on the executor thread, which does not wait."""
-        if self._writer is not None:
-            part = part_writer.attempt(
-                lambda: copied(executor.shard, executor.untrained, executor.version, group, save)
-            )
+        """Copy an optimizer group's part and queue it for writing. The executor thread waits only for its tables."""
+        if self._writer is None:
+            return
+        part = part_writer.attempt(lambda: copied(executor.shard, executor.untrained, executor.version, group, save))
+        if executor.tables is None or isinstance(part, str):
             self._writer.write(save.step, part)
+            return
+        with_tables = PartWithTables(part.step, part.pair, part.pairs, part.version, part, executor.tables)
+        self._writer.write(save.step, with_tables)
+        with_tables.is_written.wait()
 
     def close(self) -> None:
         """Finish the writes in progress."""

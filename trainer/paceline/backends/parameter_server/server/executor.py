@@ -15,6 +15,7 @@ from paceline.backends.parameter_server.server.merging import Merging
 from paceline.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
 from paceline.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.backends.parameter_server.server.shard import Push, Shard
+from paceline.backends.parameter_server.server.table_shard import TableShard, squares
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.model.tensor_bytes import Bytes, Data
 from paceline.telemetry.process_trace import Update
@@ -90,8 +91,11 @@ class Executor:
         rules: UpdateRules,
         observe: Callable[[Update], None],
         save: Callable[["Executor", Save], None] = lambda *_: None,
+        tables: TableShard | None = None,
     ) -> None:
         self.shard = shard
+        self.tables = tables
+        self.is_saving = False  # Updates wait until the tables are written.
         self.rules = rules
         self._save = save
         self._merging = rules.merging
@@ -163,6 +167,8 @@ class Executor:
             is_replaced = last is not None and last.incarnation != incarnation
             if not is_replaced and worker not in self.pushes:
                 self.shard.release(worker)
+                if self.tables:
+                    self.tables.release(worker)
 
         self._orders.put(free)
 
@@ -282,7 +288,9 @@ class Executor:
         for action in actions:
             match action:
                 case Save():
+                    self.is_saving = True
                     self._save(self, action)
+                    self.is_saving = False
                 case Apply():
                     # A worker that is held back gets its reply later.
                     immediate = {r.worker: r for r in replies if r.version == action.version}
@@ -333,6 +341,8 @@ class Executor:
         if self.rules.replicate is not None:
             scale = self._replicate(action, pushes, skipped, untrained)
         ignored = self._take_changes(action.version, pushes, untrained)
+        if self.tables and not skipped:  # Before any reply, so that a worker can pull the version that it is given.
+            scale = self._update_tables(self.tables, action, counted)
         answered = [p.worker for p in action.pushes if p.worker in replies]
         self._held |= {w: (w not in counted, w in ignored, p.touched) for w, p in pushes.items() if w not in replies}
         for worker in answered:
@@ -390,13 +400,23 @@ class Executor:
         """Return the lowest clipping limit of the manifest and the scripts, or infinity if there is none."""
         return min(self.rules.max_norm or math.inf, *(push.max_norm for push in pushes.values()))
 
-    def _average_all(self, version: int, pushes: dict[int, Push]) -> float:
-        """Average every bucket, and return the factor that clips the gradient to the maximum norm."""
+    def _update_tables(self, tables: TableShard, action: Apply, pushes: dict[int, Push]) -> float | None:
+        """Update the tables' rows. If the gradient is clipped, also average the buckets, and return the factor."""
+        mean = tables.average(pushes)
+        if self.rules.checks_gradients and (non_finite := tables.not_finite(mean, pushes)):
+            raise _unreported(*non_finite, pushes)
+        is_clipped = self._max_norm(pushes) < math.inf
+        scale = self._average_all(action.version, pushes, squares(mean)) if is_clipped else None
+        tables.step(mean, action.version, self._settings(pushes), action.factor, 1.0 if scale is None else scale)
+        return scale
+
+    def _average_all(self, version: int, pushes: dict[int, Push], of_tables: float = 0.0) -> float:
+        """Average every bucket, and return the factor that clips the gradient. `of_tables` adds to its squared norm."""
         limit = self._max_norm(pushes)
         self.shard.pool.run(lambda batch: self._average(batch, pushes))
         if limit == math.inf:
             return 1.0
-        scale = limit / (math.sqrt(self.rules.total_norm(version, self.shard.squares())) + NORM_EPSILON)
+        scale = limit / (math.sqrt(self.rules.total_norm(version, self.shard.squares() + of_tables)) + NORM_EPSILON)
         return 1.0 if scale > 1 else scale  # A NaN norm makes the gradients NaN too.
 
     def _update(
@@ -434,10 +454,7 @@ class Executor:
                 self.shard.average(index, pushes)
         if self.rules.checks_gradients and (non_finite := self.shard.first_not_finite(batch, pushes)):
             worker, parameter = non_finite
-            name = self.shard.signature.parameters[parameter].name
-            raise NotFinite(
-                f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and the worker did not report it"
-            )
+            raise _unreported(worker, self.shard.signature.parameters[parameter].name, pushes)
 
     def _sent_by(self, worker: int, incarnation: int | None = None) -> dict[int, Data]:
         """Pop the untrained tensors that a worker sent. Returns none if they are not from the given `incarnation`."""
@@ -530,6 +547,8 @@ class Executor:
             self._asked.add(worker)
             outcome.save = self._asking
             outcome.last = self._asks_last
+        if self.tables:
+            self.tables.hold(worker, outcome.version)
         with self._news:
             self.outcomes[worker] = outcome
             self._news_for[worker].notify_all()
@@ -538,6 +557,10 @@ class Executor:
         with self._news:
             progress.ready += 1
             self._news.notify_all()
+
+
+def _unreported(worker: int, name: str, pushes: Mapping[int, Push]) -> NotFinite:
+    return NotFinite(f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and the worker did not report it")
 
 
 def _changes(worker: int, push: Push, untrained: Mapping[int, Data], newest: bool) -> Changes:

@@ -17,13 +17,14 @@ def not_finite(executor: Executor) -> str | None:
     shard = executor.shard
     parameters = executor.shard.signature.parameters
     trained = ((parameters[int(key.partition(":")[0])].name, piece) for key, piece in shard.state().items())
-    return weights.first_not_finite(trained, _untrained(executor, shard).items())
+    in_table = executor.tables.first_not_finite() if executor.tables else None
+    return in_table or weights.first_not_finite(trained, _untrained(executor, shard).items())
 
 
 def folder(executor: Executor, launch: Launch) -> Path | None:
     """Return where this shard's weights go, or None. All servers decide alike, by the size of the whole model."""
     signature = executor.shard.signature
-    return weights.final_folder(launch, sum(info.nbytes for info in (*signature.parameters, *signature.untrained)))
+    return weights.final_folder(launch, sum(info.nbytes for info in (*signature.trained, *signature.untrained)))
 
 
 def write(executor: Executor, group: int, folder: Path) -> None:
@@ -37,6 +38,8 @@ def write(executor: Executor, group: int, folder: Path) -> None:
         return
     if shard.ordinal == 0:
         (folder / weight_files.signature_file(group)).write_text(json_text.dumps(shard.signature.to_json()))
+    if executor.tables:
+        weights.save(executor.tables.tensors(with_state=False), folder / weight_files.tables_file(shard.ordinal, group))
     weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, group))
 
 

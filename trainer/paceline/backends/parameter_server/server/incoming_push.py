@@ -2,6 +2,7 @@
 
 import threading
 
+from paceline.backends.parameter_server.row_codec import RowPush
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.model.tensor_bytes import Bytes
 from paceline_core.errors import ProtocolError
@@ -30,6 +31,7 @@ class IncomingPush:
         self._complete = False
         self.values: dict[int, Bytes] = {}  # Parameters that the script has changed, by bucket.
         self.state = b""  # The optimizer state that the script has loaded.
+        self.rows: RowPush | None = None  # The gradients of embedding tables.
 
     def wants(self, key: Key) -> bool:
         """Return True if data for this push should be stored. Raises ProtocolError for an outdated push."""
@@ -43,6 +45,7 @@ class IncomingPush:
                 self._complete = False
                 self.values = {}
                 self.state = b""
+                self.rows = None
             return not self._complete
 
     def changed_values(self, bucket: int, shard: Shard) -> Bytes:
@@ -53,6 +56,10 @@ class IncomingPush:
     def received_state(self, state: bytes) -> None:
         """Keep the optimizer state that the script has loaded."""
         self.state = state
+
+    def received_rows(self, rows: RowPush) -> None:
+        """Keep the gradients of embedding tables."""
+        self.rows = rows
 
     def received(self, bucket: int) -> None:
         """Mark a bucket as completely received."""

@@ -5,16 +5,20 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 
-from paceline.backends.parameter_server import untrained_codec
+from paceline.backends.parameter_server import row_codec, untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.messages import PushEnd, PushOutcome
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
+from paceline.backends.parameter_server.row_codec import Buffer
 from paceline.backends.parameter_server.server.executor import Executor, Outcome
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush, Key
 from paceline.backends.parameter_server.server.shard import Push
+from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.model import codec, optimizer_state, optimizers
+from paceline.model.embeddings import SeededTable
 from paceline.model.tensor_bytes import Bytes, memory
 from paceline.transport.frames import FrameKind, Header, to_json
 from paceline_core.buckets import Bucket
@@ -45,6 +49,20 @@ class Request(NamedTuple):
     key: Key
     exact: Collection[int]
     arrived: Joined | Pushed | None  # The event to order, if this frame has completed the request on this shard.
+    rows: int = 0  # The rows of embedding tables in that push.
+
+
+class ReusedBuffer:
+    """Memory that grows to the largest size requested. A new allocation would cost a page fault for each page."""
+
+    def __init__(self) -> None:
+        self._memory = numpy.empty(0, numpy.uint8)
+
+    def sized(self, nbytes: int) -> Buffer:
+        """Return the first `nbytes`, with any content."""
+        if nbytes > len(self._memory):
+            self._memory = numpy.empty(nbytes + nbytes // 8, numpy.uint8)
+        return self._memory[:nbytes]
 
 
 class Lane:
@@ -53,9 +71,19 @@ class Lane:
     It never waits for a peer and has no thread. Its owner passes each header of tensor data to `sink`, and each control
     frame to `join` or `commit`. Once the resulting request has an outcome, it sends `answer` and then `parameters` for
     each bucket. Every method raises ProtocolError for an invalid frame.
+
+    The first lane also carries embedding tables. `seeded` is from the worker's HELLO.
     """
 
-    def __init__(self, launch: Launch, executor: Executor, incoming: IncomingPush, worker: int, number: int) -> None:
+    def __init__(
+        self,
+        launch: Launch,
+        executor: Executor,
+        incoming: IncomingPush,
+        worker: int,
+        number: int,
+        seeded: Sequence[SeededTable | None] = (),
+    ) -> None:
         self._executor = executor
         self._shard = executor.shard
         self._incoming = incoming
@@ -71,6 +99,10 @@ class Lane:
         self._codecs = bucket_codecs(buckets, self._shard.signature.parameters, launch.spec.gradients.encoding)
         self._mirror = ParameterMirror(self._codecs)
         self._settings: Sequence[Mapping[str, Any]] | None = None  # The last settings that were validated.
+        self._seeded = seeded
+        self._pushed_rows = ReusedBuffer()
+        self._pulled_ids = ReusedBuffer()
+        self._pulled_rows = ReusedBuffer()
 
     def sink(self, header: Header) -> Sink | None:
         """Return where a frame of tensor data goes, or None if it repeats a push that is complete."""
@@ -79,6 +111,8 @@ class Lane:
                 return self._untrained_sink(header)
             case FrameKind.STATE:
                 return self._state_sink(header)
+            case FrameKind.ROWS:
+                return self._rows_sink(header)
             case _:
                 return self._bucket_sink(header)
 
@@ -86,6 +120,10 @@ class Lane:
         """Handle a JOIN."""
         key = (header.incarnation, header.step)
         first = self.worker == 0 and not self._executor.has_parameters
+        if first and self._executor.tables and self.number == 0 and self._wants(header):
+            if len(self._seeded) != len(self._shard.signature.tables):
+                raise ProtocolError("bad_payload", "the HELLO does not say how each table is initialized")
+            self._executor.tables.generate(self._seeded)
         if not self._incoming.commit(key, self.number, needs_buckets=first):
             return Request(key, self.buckets, None)
         if self.worker == 0:
@@ -106,9 +144,28 @@ class Lane:
         if end.final:
             self._executor.receive_final(self.worker, push)
             return None
+        if self._executor.tables and push.rows is None and not end.late:
+            raise ProtocolError("incomplete", "the push lacks the gradients of its tables")
         self._executor.receive_push(self.worker, push)
         flags = end.partial, end.last, end.late
-        return Request(key, changed, Pushed(self.worker, *key, header.version, end.local, *flags))
+        rows = sum(len(bank.ids) for bank in push.rows.banks) if push.rows else 0
+        return Request(key, changed, Pushed(self.worker, *key, header.version, end.local, *flags), rows)
+
+    def pull_buffer(self, header: Header) -> memoryview:
+        """Return the memory for the payload of a PULL."""
+        tables = self._tables()
+        header.check_size(row_codec.pull_limit(tables.banks, tables.servers))
+        if not self._executor.has_parameters:
+            raise ProtocolError("unexpected", "rows cannot be pulled before worker 0 has joined")
+        return self._pulled_ids.sized(header.nbytes).data
+
+    def pull(self, header: Header) -> tuple[int, memoryview]:
+        """Return the number of rows that a PULL in `pull_buffer` requests, and their bytes."""
+        tables = self._tables()
+        ids = row_codec.decode_pull(self._pulled_ids.sized(header.nbytes), tables.banks, tables.servers)
+        rows = self._pulled_rows.sized(sum(row_codec.rows_bytes(tables.banks, ids)))
+        tables.read(ids, header.version, rows)
+        return sum(map(len, ids)), rows.data
 
     def answer(self, outcome: Outcome, local_steps: int) -> list[Frame]:
         """Return the frames that start the reply to a request."""
@@ -200,6 +257,22 @@ class Lane:
             else:
                 piece.copy_(codec.decode(part, piece.numel(), encoding))
 
+    def _tables(self) -> TableShard:
+        if self._executor.tables is None or self.number:
+            raise ProtocolError("unexpected", "this lane carries no embedding tables")
+        return self._executor.tables
+
+    def _rows_sink(self, header: Header) -> Sink | None:
+        tables = self._tables()
+        header.check_size(row_codec.push_limit(tables.banks, tables.servers))
+        if header.step == 0:
+            self._check_initial()
+        if not self._wants(header):
+            return None
+        data = self._pushed_rows.sized(header.nbytes)
+        receive = self._incoming.received_rows if header.step else tables.assign
+        return Sink(data.data, lambda: receive(row_codec.decode_push(data, tables.banks, tables.servers)))
+
     def _untrained_sink(self, header: Header) -> Sink | None:
         infos = self._shard.signature.untrained
         if not self._carries_untrained:
@@ -232,8 +305,8 @@ class Lane:
             self._settings = end.settings
         if end.late and not self._knobs.rejects_late:
             raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
-        named = (*end.absent, *end.changed, *end.certain, *(() if end.not_finite is None else (end.not_finite,)))
-        if not all(0 <= index < len(signature.parameters) for index in named):
+        is_known = all(0 <= index < len(signature.parameters) for index in (*end.absent, *end.changed, *end.certain))
+        if not is_known or not (end.not_finite is None or 0 <= end.not_finite < len(signature.trained)):
             raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
         if header.step == 0:
             raise ProtocolError("bad_step", "steps are counted from 1")
@@ -262,4 +335,5 @@ def _push(header: Header, end: PushEnd, incoming: IncomingPush) -> Push:
         partial=end.partial,
         last=end.last,
         late=end.late,
+        rows=incoming.rows,
     )

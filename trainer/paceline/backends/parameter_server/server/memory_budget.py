@@ -13,7 +13,8 @@ from typing import Any
 import torch
 
 from paceline._torch import device as devices
-from paceline.backends.parameter_server.server import resources
+from paceline.backends.parameter_server.server import resources, row_history
+from paceline.model import row_updates
 from paceline.model.signature import Signature
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
@@ -83,7 +84,11 @@ def host_need(spec: TrainingSpec, signatures: Sequence[Signature], on_device: bo
         sharded += 3 * weights + own_state
     if spec.checkpoint is not None:  # The copy that is being written.
         sharded += weights + state
-    return Need(sharded, RUNTIME_BYTES + 2 * untrained, certain)  # Untrained tensors are copied when they are saved.
+    unsharded = RUNTIME_BYTES + 2 * untrained  # Untrained tensors are copied when they are saved.
+    rows, row_state = _table_sizes(signatures)
+    if not spec.knobs.waits_for_all:
+        unsharded += row_history.MAX_BYTES * sum(bool(signature.tables) for signature in signatures)
+    return Need(sharded + rows + row_state, unsharded, certain + rows)
 
 
 def device_need(spec: TrainingSpec, signatures: Sequence[Signature]) -> Need:
@@ -100,6 +105,19 @@ def _sizes(signatures: Sequence[Signature]) -> tuple[int, int]:
         for info, group in zip(signature.parameters, signature.groups, strict=True):
             weights += info.nbytes
             state += info.nbytes * _state_tensors(signature.optimizer, signature.settings[group])
+    return weights, state
+
+
+def _table_sizes(signatures: Sequence[Signature]) -> tuple[int, int]:
+    """Return the bytes of all embedding tables, and of their optimizer state. Both stay on the host, in one copy."""
+    weights = 0
+    state = 0
+    for signature in signatures:
+        for info in signature.tables:
+            optimizer = row_updates.ROW_OPTIMIZERS[signature.optimizer]
+            values = len(optimizer.state) * info.shape[0] * optimizer.state_width(info.shape[1])
+            weights += info.nbytes
+            state += values * row_updates.wide(getattr(torch, info.dtype)).itemsize
     return weights, state
 
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import torch
 
+from paceline.backends.parameter_server.server import table_checkpoints
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.checkpoint import saved_tensors
@@ -20,6 +21,8 @@ def fill(executor: Executor, restored: Restored, group: int) -> None:
     restored.check_model(group, shard.signature)
     _fill_parameters(shard, restored, group)
     shard.load_optimizer_states(_optimizer_states(shard, restored, group))
+    if executor.tables:
+        table_checkpoints.restore(executor.tables, restored, group)
     executor.restored(restored.version(group))
     if shard.ordinal == 0:
         executor.untrained.take(FROM_CHECKPOINT, saved_tensors.untrained(restored, group, shard.signature))

@@ -19,6 +19,7 @@ import torch
 
 from paceline._torch.device import has_streams, host_buffer, host_buffers
 from paceline._torch.tensors import multiply_each
+from paceline.backends.parameter_server.row_codec import RowPush
 from paceline.backends.parameter_server.server.bucket_pool import BucketPool
 from paceline.backends.parameter_server.server.resources import CPU
 from paceline.model import optimizer_state, optimizers
@@ -52,6 +53,7 @@ class Push:
     partial: bool = False  # The push was requested before the worker had made all its local steps.
     last: bool = False  # The script makes no more steps.
     late: bool = False  # The gradient was not sent, because it could only be rejected.
+    rows: RowPush | None = None  # The gradients of embedding tables.
     arrived: float = field(default_factory=time.monotonic)
 
     @property

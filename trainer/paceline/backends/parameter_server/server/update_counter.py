@@ -69,7 +69,7 @@ class UpdateCounter:
     def _count_not_finite(self, group: int, steps: Mapping[int, int]) -> None:
         """Record which of these steps had non-finite gradients, and quarantine workers or fail if necessary."""
         executor = self._executors[group]
-        names = executor.shard.signature.parameters
+        names = executor.shard.signature.trained
         reports: dict[int, tuple[int, str | None]] = {}
         for worker, step in steps.items():
             push = executor.pushes.get(worker)

@@ -8,12 +8,15 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from typing import Any
 
 from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd
+from paceline.backends.parameter_server.row_codec import SECONDS
 from paceline.backends.parameter_server.server import memory_budget, resources
 from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.lane import Lane, Request
 from paceline.backends.parameter_server.server.ordering import Ordering
+from paceline.backends.parameter_server.server.row_history import RowHistory
 from paceline.backends.parameter_server.server.shard import Shard
+from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.control.membership import PRESENCE_SECONDS
 from paceline.control.plane import ControlPlane
 from paceline.model.signature import Signature
@@ -34,13 +37,20 @@ def new_shard(launch: Launch, signature: Signature, ordinal: int) -> Shard:
     return Shard(signature, ordinal, server.replicas, bucket_bytes, server.optimizers, device, threads)
 
 
-def own_shard(launch: Launch, signature: Signature, others: Sequence[Signature]) -> Shard:
+def own_shard(launch: Launch, signature: Signature, others: Sequence[Signature]) -> tuple[Shard, TableShard | None]:
     """Build this server's shard of a worker's model, if it fits beside those of `others`. Raises ProtocolError."""
     try:
         memory_budget.check(launch, [*others, signature], resources.device(os.environ, launch.ordinal))
-        return new_shard(launch, signature, launch.ordinal)
-    except (*UNREADABLE, RuntimeError) as error:  # From the optimizer. A custom one may raise other types.
+        return new_shard(launch, signature, launch.ordinal), _new_tables(launch, signature)
+    except (*UNREADABLE, RuntimeError, MemoryError) as error:  # From the optimizer. A custom one may raise other types.
         raise ProtocolError("bad_payload", f"cannot build a shard from the model signature: {error}") from error
+
+
+def _new_tables(launch: Launch, signature: Signature) -> TableShard | None:
+    if not signature.tables:
+        return None
+    history = None if launch.spec.knobs.waits_for_all else RowHistory(launch.world_size)
+    return TableShard(signature, launch.ordinal, launch.spec.server.replicas, resources.threads(os.environ), history)
 
 
 class WorkerConnections:
@@ -83,7 +93,7 @@ class WorkerConnections:
             incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.set_timeout(self.launch.step_limit)
             channel.reply(FrameKind.READY, LaneReady(executor.has_parameters))
-            lane = Lane(self.launch, executor, incoming, hello.worker, number)
+            lane = Lane(self.launch, executor, incoming, hello.worker, number, introduction.tables)
             WorkerConnection(self, group, executor, channel, lane, incoming.connection_locks[number]).run()
         finally:
             self.membership.disconnected(hello.worker)
@@ -129,7 +139,11 @@ class WorkerConnection:
             match header.kind:
                 case FrameKind.JOIN:
                     self.channel.json(header)
-                    self._reply(self.lane.join(header), self.connections.launch.start_limit)
+                    with self._receiving:
+                        request = self.lane.join(header)
+                    self._reply(request, self.connections.launch.start_limit)
+                case FrameKind.PULL:
+                    self._send_rows(header)
                 case FrameKind.COMMIT:
                     self._commit(header)
                 case FrameKind.ASK_STATE:
@@ -145,6 +159,15 @@ class WorkerConnection:
                 self.channel.into(header, sink.buffer)
                 sink.filled()
 
+    def _send_rows(self, header: Header) -> None:
+        self.channel.into(header, self.lane.pull_buffer(header))
+        began = time.perf_counter()
+        count, rows = self.lane.pull(header)
+        seconds = time.perf_counter() - began
+        self.channel.send(Header(FrameKind.ROWS, self.channel.training), (memoryview(SECONDS.pack(seconds)), rows))
+        self.connections.metrics.observe(metrics.PULL, seconds)
+        self.connections.metrics.add(metrics.ROWS, count, "pulled")
+
     def _send_state(self, header: Header) -> None:
         self.channel.skip(header)
         try:
@@ -157,15 +180,17 @@ class WorkerConnection:
         request = self.lane.commit(header, self.channel.message(header, PushEnd))
         if request is None:
             self.channel.reply(FrameKind.READY)
-        else:
-            self._reply(request, self.connections.launch.step_limit)
+            return
+        if request.rows:
+            self.connections.metrics.add(metrics.ROWS, request.rows, "pushed")
+        self._reply(request, self.connections.launch.step_limit)
 
     def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
         """Wait for the outcome of a push or join.
 
-        The timeout is suspended while a lost worker's replacement is starting, and while other workers keep making
-        local steps. If updates do not need all workers, the first timeout drops the silent ones instead of failing. A
-        join always waits for all workers.
+        The timeout is suspended while a lost worker's replacement is starting, while other workers keep making local
+        steps, and while this shard saves its tables. If updates do not need all workers, the first timeout drops the
+        silent ones instead of failing. A join always waits for all workers.
 
         Shard 0 limits the wait for a replacement (Membership.not_replaced). If updates need all workers, followers
         leave the timeout to shard 0 too, because only it knows of every loss.
@@ -181,7 +206,7 @@ class WorkerConnection:
                 return outcome
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
-            if waits and (follows or self._others_are_active(timeout)):
+            if self.executor.is_saving or (waits and (follows or self._others_are_active(timeout))):
                 self.channel.reply(FrameKind.WAITING)
                 limit = time.monotonic() + timeout_here
             if time.monotonic() < limit:

@@ -1,0 +1,201 @@
+"""Tensor subclasses without memory: the weight of a table on the servers, and rows that are on their way."""
+
+import copy
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import torch
+from torch.nn import functional
+from torch.utils._python_dispatch import return_and_correct_aliasing
+from torch.utils._pytree import tree_map_only
+
+
+class RemoteTable(Protocol):
+    """The operations to which a `RemoteWeight` is redirected. `weight` is the tensor that the script has used."""
+
+    name: str
+    gradient: torch.Tensor | None
+
+    def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
+        """Replace torch.nn.functional.embedding."""
+
+    def embedding_bag(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
+        """Replace torch.nn.functional.embedding_bag."""
+
+    def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
+        """Replace `weight[index]`."""
+
+    def detached(self) -> torch.Tensor:
+        """Replace `weight.detach()`."""
+
+    def whole(self, needs_gradient: bool = False) -> torch.Tensor:
+        """Return a copy of all rows, or raise UsageError."""
+
+    def saved(self) -> torch.Tensor:
+        """Return the tensor that takes the weight's place in a pickle or a deep copy."""
+
+    def refuse_change(self) -> None:
+        """Raise UsageError."""
+
+
+class RemoteWeight(torch.Tensor):
+    """A table's weight, with its shape, dtype and device. Its gradient is a sparse tensor on the CPU."""
+
+    table: RemoteTable
+
+    @staticmethod
+    def __new__(cls: Any, table: RemoteTable, like: torch.Tensor, device: torch.device, is_parameter: bool) -> Any:
+        """Create a parameter with the shape and dtype of `like`, or a tensor that refers to the same table."""
+        requires_grad = is_parameter and like.requires_grad
+        weight: Any = torch.Tensor._make_wrapper_subclass(
+            cls, like.shape, dtype=like.dtype, device=device, requires_grad=requires_grad
+        )
+        weight.table = table
+        weight._is_param = is_parameter  # This decides isinstance(weight, torch.nn.Parameter).
+        return weight
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        pass
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():
+            if func is functional.embedding and type(args[1]) is cls:
+                return args[1].table.embedding(*args, **kwargs)
+            if func is functional.embedding_bag and type(args[1]) is cls:
+                return args[1].table.embedding_bag(*args, **kwargs)
+            return func(*args, **kwargs or {})
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        for position, declared in enumerate(func._schema.arguments):
+            if declared.alias_info is not None and declared.alias_info.is_write:
+                written = args[position] if position < len(args) else kwargs.get(declared.name)
+                tree_map_only(cls, lambda weight: weight.table.refuse_change(), written)
+
+        def whole(weight: RemoteWeight) -> torch.Tensor:
+            return weight.table.whole(needs_gradient=weight.requires_grad and torch.is_grad_enabled())
+
+        args, kwargs = tree_map_only(cls, whole, (args, kwargs))
+        return func(*args, **kwargs)
+
+    @property
+    def grad(self) -> torch.Tensor | None:
+        """Return the gradient."""
+        return self.table.gradient
+
+    @grad.setter
+    def grad(self, value: torch.Tensor | None) -> None:
+        self.table.gradient = value
+
+    @property
+    def data(self) -> torch.Tensor:
+        """Return the table without its gradient."""
+        return RemoteWeight(self.table, self, self.device, is_parameter=False)
+
+    @data.setter
+    def data(self, value: torch.Tensor) -> None:
+        if value is not self:  # Module.to() assigns a parameter to itself if it is on that device.
+            self.table.refuse_change()
+
+    def detach(self) -> torch.Tensor:
+        """Return the table for a state dict."""
+        return self.table.detached()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        """Return a copy of all rows."""
+        return self.table.whole().numpy(force=force)
+
+    def tolist(self) -> Any:
+        """Return all rows."""
+        return self.table.whole().tolist()
+
+    def __getitem__(self, index: Any) -> torch.Tensor:
+        return self.table.select(self, index)
+
+    def __setitem__(self, index: Any, value: Any) -> None:
+        self.table.refuse_change()
+
+    def __repr__(self, **_: Any) -> str:
+        return f"<{self.table.name}, {list(self.shape)} {self.dtype}, on the parameter servers>"
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._saved().__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
+        return self._saved()
+
+    def _saved(self) -> torch.Tensor:
+        values = self.table.saved()
+        return torch.nn.Parameter(values, self.requires_grad) if isinstance(self, torch.nn.Parameter) else values
+
+
+class PendingTensor(torch.Tensor):
+    """A tensor whose values `resolve` returns. It is called by every operator that uses the tensor."""
+
+    resolve: Callable[[], torch.Tensor]
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    @staticmethod
+    def __new__(
+        cls: Any, resolve: Callable[[], torch.Tensor], shape: tuple[int, ...], dtype: torch.dtype, device: torch.device
+    ) -> Any:
+        """Create a contiguous tensor."""
+        tensor: Any = torch.Tensor._make_wrapper_subclass(cls, shape, dtype=dtype, device=device)
+        tensor.resolve = resolve
+        return tensor
+
+    def __init__(self, *_: Any) -> None:
+        pass
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        result = func(*map(_resolved, args), **{name: _resolved(value) for name, value in kwargs.items()})
+        if torch.Tag.inplace_view in func.tags:  # For example squeeze_(), which must change this tensor's shape too.
+            return return_and_correct_aliasing(func, args, kwargs, args[0])
+        return result
+
+    # These read a tensor's memory without an operator.
+
+    def numpy(self, *, force: bool = False) -> Any:
+        """Return the values as an array."""
+        return self.resolve().numpy(force=force)
+
+    def tolist(self) -> Any:
+        """Return the values as a list."""
+        return self.resolve().tolist()
+
+    def data_ptr(self) -> int:
+        """Return the address of the values."""
+        return self.resolve().data_ptr()
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Return the memory of the values."""
+        return self.resolve().untyped_storage()
+
+    def __repr__(self, **_: Any) -> str:
+        return repr(self.resolve())
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.resolve().__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
+        return copy.deepcopy(self.resolve(), memo)
+
+
+def is_remote(tensor: torch.Tensor) -> bool:
+    """Return True for the weight of a table on the servers."""
+    return type(tensor) is RemoteWeight
+
+
+def sparse_parts(gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the row numbers and the rows of a sparse gradient, without summing duplicates."""
+    return gradient._indices()[0], gradient._values()
+
+
+def _resolved(value: Any) -> Any:
+    if type(value) is PendingTensor:
+        return value.resolve()
+    return [*map(_resolved, value)] if isinstance(value, list | tuple) else value

@@ -1,0 +1,214 @@
+"""One embedding table as the script sees it, once its rows are on the servers."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import numpy
+import torch
+
+from paceline._torch.device import Readback
+from paceline._torch.remote_tensors import RemoteWeight, sparse_parts
+from paceline._torch.tensors import versions
+from paceline.backends.parameter_server.client import lookups
+from paceline.backends.parameter_server.client.lookups import Bags, Lookup
+from paceline.backends.parameter_server.row_codec import Rows
+from paceline.model import embeddings
+from paceline.model.embeddings import Embedding
+from paceline.model.table_layout import Ids
+from paceline.terminal import script_warnings
+from paceline_core.errors import UsageError
+
+CHANGED = (
+    "{name} is on the parameter servers, where only its optimizer changes it; initialize, load and convert it before "
+    "paceline.distribute(), and resume with spec.checkpoint"
+)
+USED_WHOLE = (
+    "{name} is on the parameter servers, so only lookups can have a gradient; call the embedding or index its weight "
+    "with ids, read it under torch.no_grad(), or remove sparse=True"
+)
+NEVER_WHOLE = (
+    "{name} was created on the meta device, so no worker holds all of it; read some rows with weight[ids], or the "
+    "whole table from the run's weights.safetensors"
+)
+NOT_SAVED = (
+    "%s was created on the meta device, so the script's own copies and files lack its rows; they are in the run's "
+    "weights.safetensors and checkpoints"
+)
+OPTIONS = (
+    "max_norm",
+    "scale_grad_by_freq",
+)  # The first changes rows in the forward pass, and torch refuses the second.
+
+
+class TableOwner(Protocol):
+    """The tables of one optimizer."""
+
+    def defer(self, lookup: Lookup) -> None:
+        """Add a lookup to the next pull."""
+
+    def fetch(self) -> None:
+        """Complete all deferred lookups."""
+
+    def piece_rows(self, table: int) -> int:
+        """Return the rows in one piece of a whole table."""
+
+
+class Table:
+    """Table `number` of its owner. Creating it replaces the module's weight with a `RemoteWeight`.
+
+    Gradients accumulate on the host until the script clears them, as they would in `weight.grad`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        module: Embedding,
+        device: torch.device,
+        number: int,
+        owner: TableOwner,
+        on_gradient: Callable[[torch.Tensor], None],
+    ) -> None:
+        self.name = name
+        self._module = module
+        self._number = number
+        self._owner = owner
+        self._on_gradient = on_gradient
+        self.weight: torch.Tensor = module.weight
+        self.rows, self._width = self.weight.shape
+        self.seeded = embeddings.seeded(name, module) if self.weight.is_meta else None
+        self._device = device if self.seeded else self.weight.device
+        swapped = RemoteWeight(self, self.weight, self._device, is_parameter=True)
+        embeddings.replace_weight(name, self.weight, swapped)
+        self.initial = None if self.seeded else swapped.detach().cpu()  # Until the worker has joined.
+        self._gradient: torch.Tensor | None = None  # What the script has seen or assigned.
+        self._new_gradients: list[tuple[Ids, Readback]] = []
+        self._copy: tuple[torch.Tensor, list[int]] | None = None  # The last that the script may take for a view.
+        self._has_warned = False
+
+    def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
+        """Look up rows."""
+        check_options(self.name, options)
+        flat = lookups.host_ids(self.name, ids, self.rows)
+        return self._look_up(flat, ids, weight, shape=(*ids.shape, self._width), padding=self._padding(options))
+
+    def embedding_bag(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
+        """Look up bags of rows."""
+        check_options(self.name, options)
+        flat = lookups.host_ids(self.name, ids, self.rows)
+        lengths = lookups.bag_lengths(self.name, ids, options["offsets"], options["include_last_offset"])
+        weights = options["per_sample_weights"]
+        is_mean = options["mode"] == "mean"
+        if weights is not None and (is_mean or weights.shape != ids.shape or weights.dtype != weight.dtype):
+            raise UsageError(
+                f"per_sample_weights for {self.name} need mode='sum', the ids' shape and the table's dtype"
+            )
+        bags = Bags(lengths, is_mean, None if weights is None else weights.reshape(-1))
+        flat, bags = lookups.without_padding(flat, bags, self._padding(options))
+        return self._look_up(flat, ids, weight, shape=(len(lengths), self._width), bags=bags)
+
+    def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
+        """Pull only the rows that an index needs, if it starts with ids, a number or a slice."""
+        first, *rest = index if isinstance(index, tuple) and index else (index,)
+        is_view = isinstance(first, slice | int | numpy.integer)
+        if isinstance(first, slice):
+            ids = torch.from_numpy(numpy.arange(*first.indices(self.rows)))
+        elif is_view or isinstance(first, list | torch.Tensor | numpy.ndarray):
+            ids = torch.as_tensor(first, device="cpu")
+        else:
+            ids = None
+        if ids is None or ids.dtype is torch.bool or not all(isinstance(each, slice) for each in rest):
+            return self.whole(weight.requires_grad and torch.is_grad_enabled())[index]
+        rows = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
+        return self._watched(rows) if is_view else rows
+
+    def detached(self) -> torch.Tensor:
+        """Return a copy of the table, or a reference to one that no worker may hold."""
+        return self.weight.data if self.seeded else self._watched(self.whole())
+
+    def whole(self, needs_gradient: bool = False) -> torch.Tensor:
+        """Return a copy of all rows."""
+        if needs_gradient or self.seeded:
+            raise UsageError((USED_WHOLE if needs_gradient else NEVER_WHOLE).format(name=self.name))
+        values = torch.empty(self.weight.shape, dtype=self.weight.dtype, device=self._device)
+        count = self._owner.piece_rows(self._number)
+        for start in range(0, self.rows, count):
+            ids = numpy.arange(start, min(self.rows, start + count))
+            values[start : start + count] = self._defer(ids, self._device, shape=(len(ids), self._width)).result()
+        return values
+
+    def saved(self) -> torch.Tensor:
+        """Return a copy of the table, or with a warning one on the meta device."""
+        if not self.seeded:
+            return self.whole()
+        if not self._has_warned:
+            self._has_warned = True
+            script_warnings.warn(NOT_SAVED, self.name)
+        return torch.empty(self.weight.shape, dtype=self.weight.dtype, device="meta")
+
+    def refuse_change(self) -> None:
+        """Raise UsageError."""
+        raise UsageError(CHANGED.format(name=self.name))
+
+    def check_unchanged(self, in_place_only: bool = False) -> None:
+        """Raise UsageError if the script has written to what it took for the table, or has replaced the weight."""
+        watched = self._copy
+        self._copy = None
+        is_written = watched is not None and versions([watched[0]]) != watched[1]
+        if is_written or not (in_place_only or self._module.weight is self.weight):
+            self.refuse_change()
+
+    @property
+    def gradient(self) -> torch.Tensor | None:
+        """Return the gradient as a sparse tensor, which the script may change in place."""
+        if self._new_gradients:
+            parts = self.gradient_rows()
+            ids = torch.from_numpy(numpy.concatenate([rows.ids for rows in parts])[None])
+            values = parts[0].values if len(parts) == 1 else torch.cat([rows.values for rows in parts])
+            shape = (self.rows, self._width)
+            self._gradient = torch.sparse_coo_tensor(ids, values, shape, device="cpu", check_invariants=False)
+            self._new_gradients = []
+        return self._gradient
+
+    @gradient.setter
+    def gradient(self, value: torch.Tensor | None) -> None:
+        if value is not None and not (value.is_sparse and value.sparse_dim() == 1 and value.shape == self.weight.shape):
+            raise UsageError(f"the gradient of {self.name} must stay a sparse tensor of its rows")
+        self._gradient = None if value is None else value.to("cpu", self.weight.dtype)
+        self._new_gradients = []
+
+    def gradient_rows(self) -> list[Rows]:
+        """Return the parts of the gradient, in which ids may repeat. There are none if the table has no gradient."""
+        parts = [Rows(ids, values.wait()) for ids, values in self._new_gradients]
+        if self._gradient is None:
+            return parts
+        ids, values = sparse_parts(self._gradient)
+        return [Rows(ids.numpy(), values), *parts]
+
+    def _padding(self, options: dict[str, Any]) -> int | None:
+        padding = options.get("padding_idx")
+        return None if padding is None else int(padding % self.rows)
+
+    def _look_up(self, flat: Ids, ids: torch.Tensor, weight: torch.Tensor, **details: Any) -> torch.Tensor:
+        return self._defer(flat, self._device if ids.is_cpu else ids.device, **details).tensor(weight)
+
+    def _defer(self, ids: Ids, device: torch.device, **details: Any) -> Lookup:
+        lookup = Lookup(self._number, ids, device, self._owner.fetch, self._add_gradient, **details)
+        self._owner.defer(lookup)
+        return lookup
+
+    def _add_gradient(self, ids: Ids, values: torch.Tensor) -> None:
+        self._new_gradients.append((ids, Readback(values)))
+        self._on_gradient(values)
+
+    def _watched(self, copy: torch.Tensor) -> torch.Tensor:
+        self.check_unchanged(in_place_only=True)
+        self._copy = copy, versions([copy])
+        return copy
+
+
+def check_options(name: str, options: dict[str, Any]) -> None:
+    """Raise UsageError for an embedding's option that a table on the servers cannot have."""
+    found = [f"{option}={options[option]}" for option in OPTIONS if options.get(option)]
+    found += ["mode='max'"] if options.get("mode") == "max" else []
+    if found:
+        raise UsageError(f"{name} has {found[0]}, which a table on the servers cannot have; remove it or sparse=True")

@@ -1,0 +1,81 @@
+"""Save and restore a server's embedding tables without a second copy in memory."""
+
+import threading
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy
+
+from paceline.backends.parameter_server.server.bank_shard import Column
+from paceline.backends.parameter_server.server.table_shard import TableShard
+from paceline.checkpoint import weights
+from paceline.checkpoint.manifest import StoredFile
+from paceline.checkpoint.part_report import TABLES_KIND
+from paceline.checkpoint.part_writer import Part
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.model import safetensors_files, table_files
+from paceline.model.safetensors_files import StoredTensor
+from paceline.model.table_layout import STRIPE
+from paceline_core import finiteness
+from paceline_core.errors import CheckpointDamaged
+
+
+@dataclass
+class PartWithTables:
+    """A copy of the dense shard, and the live tables, for a PartWriter. No update may run until `is_written` is set.
+
+    The tables are written first. Their checksum, the sync or upload, and the dense files follow in the background.
+    """
+
+    step: int
+    pair: int
+    pairs: int
+    version: int
+    dense: Part
+    tables: TableShard
+    is_written: threading.Event = field(default_factory=threading.Event)
+
+    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
+        """Write the files. Raises ValueError for non-finite weights, or a storage error."""
+        try:
+            if (name := self.tables.first_not_finite()) is not None:
+                raise ValueError(finiteness.of_weights(name))
+            where.at_once().check_replaceable()  # The training must not wait for a store that is down.
+            file = where.write(f"ps-{ordinal}.{self.pair}.{TABLES_KIND}.safetensors", self._write_tables)
+        finally:
+            self.is_written.set()
+        return [*self.dense.write(where, ordinal), file]
+
+    def _write_tables(self, path: Path) -> None:
+        weights.save(self.tables.tensors(with_state=True), path, is_atomic=False)
+        self.is_written.set()
+
+
+def restore(tables: TableShard, restored: Restored, group: int) -> None:
+    """Fill the tables from the files of any number of servers. Raises CheckpointDamaged."""
+    names = restored.files(group, TABLES_KIND)
+    common = numpy.gcd(len(names), tables.servers)
+    for writer, name in enumerate(names):
+        if writer % common != tables.ordinal % common:  # The two servers have no stripe in common.
+            continue
+        with restored.local(name) as path:
+            try:
+                stored = safetensors_files.contents(path)[0]
+                for number, part in enumerate(tables.parts):
+                    part.steps[:] = numpy.frombuffer(stored[table_files.key(number, table_files.STEP)].read(), "<i8")
+                    for column_name, column in part.columns().items():
+                        saved = stored[table_files.key(number, column_name)]
+                        _fill(column, tables, saved, range(writer, part.bank.first_stripes[-1], len(names)))
+            except (OSError, KeyError, ValueError) as error:
+                raise CheckpointDamaged(f"{restored.inside(name)}: cannot be read: {error}") from error
+
+
+def _fill(column: Column, tables: TableShard, saved: StoredTensor, stripes: range) -> None:
+    """Copy those of the saved `stripes` that this server holds."""
+    own = column.records.view(numpy.uint8).reshape(-1, STRIPE * column.records.itemsize)
+    count = max(1, table_files.PIECE_BYTES // table_files.stripe_bytes(saved))
+    for start in range(0, len(stripes), count):
+        positions, holders = numpy.divmod(numpy.array(stripes[start : start + count]), tables.servers)
+        is_own = holders == tables.ordinal
+        own[positions[is_own]] = table_files.read_stripes(saved, start, len(positions))[is_own]
