@@ -1,10 +1,12 @@
-"""Detail rows of the training dashboard: progress, GPUs, learning, servers, safety."""
+"""Detail rows of the training dashboard: progress, GPUs, learning, servers, embedding tables, safety."""
 
 from charts.dashboards.panels import coloured, heatmap, lines
 from charts.dashboards.queries import CHOSEN, NAMESPACES, Presence, Target, mean, of, rate, total
 from paceline_core import palette
 
 APPLY = "paceline_server_apply_seconds"
+PULL = "paceline_server_pull_seconds"
+PULL_LATENCY = "paceline_worker_pull_latency_seconds"
 RESTARTS = of("training_role_reason:paceline_training_restarts_total:max")
 
 
@@ -184,6 +186,31 @@ SERVING = (
         "Workers with an open connection, by server.",
         "none",
         Target(f"max by (server) ({of('paceline_server_connected_workers')})", "server {{server}}"),
+    ),
+)
+TABLES = (
+    lines(
+        "Pull latency",
+        "Time from a worker's request for rows until all servers have answered: 99th percentile and mean.",
+        "s",
+        Target(f"histogram_quantile(0.99, {rate(of(f'{PULL_LATENCY}_bucket'), 'le')})", "99 %"),
+        Target(mean(PULL_LATENCY), "mean"),
+        presence=Presence.PULLS,
+    ),
+    lines(
+        "Rows per second",
+        "Rows that the workers pull from and push to each server. A row counts once in each request.",
+        "cps",
+        Target(rate(of("paceline_server_table_rows_total"), "server", "direction"), "server {{server}}, {{direction}}"),
+        presence=Presence.TABLES,
+    ),
+    lines(
+        "Load by server",
+        "Time that each server spends on updates and pulls, per second. Pulls can overlap, so it can exceed 100 %.",
+        "percentunit",
+        Target(f"{rate(of(f'{APPLY}_sum'), 'server')} + {rate(of(f'{PULL}_sum'), 'server')}", "server {{server}}"),
+        presence=Presence.TABLES,
+        runbook="PacelineServerSaturated",
     ),
 )
 SAFETY = (

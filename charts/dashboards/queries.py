@@ -49,6 +49,8 @@ class Presence(Enum):
     SERVERS = (WITH_SERVERS, "Only with parameter servers")
     STRAGGLER = (NO_MODE, "No straggler")
     SAVES = (NO_MODE, "Only with spec.checkpoint")
+    TABLES = (NO_MODE, "Only with embedding tables on servers")
+    PULLS = (NO_MODE, "Only with embedding tables on servers, at level Detailed")
     MOMENTUM = (NO_MODE, "Only with localSteps.outer.momentum")
     FINISHED = (NO_MODE, "None has finished")
     TROUBLE = (NO_MODE, "None")

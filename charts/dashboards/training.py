@@ -108,6 +108,7 @@ DASHBOARD = Dashboard(
         Row("Is it learning?", details.LEARNING, collapsed=True),
         Row("Local steps", details.MERGING, collapsed=True),
         Row("Servers", details.SERVING, collapsed=True),
+        Row("Embedding tables", details.TABLES, collapsed=True),
         Row("Safety", details.SAFETY, collapsed=True),
     ),
     marks=(restarts(NAMESPACES, TRAINING), WORKER_RESTARTS, NOT_FINITE),

@@ -233,6 +233,7 @@ def test_promtool_accepts_every_query(tmp_path: Path) -> None:
 def test_only_conditional_panels_are_optional() -> None:
     all_queries = list(queries())
     assert {q.panel for q in all_queries if q.optional} >= {"GPU utilisation", "Retries", "Cost of the straggler"}
+    assert {q.panel for q in all_queries if q.optional} >= {"Pull latency", "Rows per second", "Load by server"}
     assert not any(q.optional for q in all_queries if q.panel in ("Gradient latency", "Rounds", "Staleness by worker"))
 
 

@@ -26,7 +26,7 @@ RUNS = (
         more={"parameterServer": {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}},
     ),
     Asked("ring", "AllReduce", "data"),
-    Asked("clean", "Synchronous", more={"checkpoint": {"everySteps": 20}}),
+    Asked("clean", "Synchronous", servers=2, more={"checkpoint": {"everySteps": 20}}, has_table=True),
 )
 MIN_STEPS = 50
 

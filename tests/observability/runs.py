@@ -37,6 +37,20 @@ while not pathlib.Path("go").exists():
     time.sleep(0.05)
 """
 SLOW_BY_ITSELF = f"{LATE} * (paceline.rank() == {SLOW})"  # where there is no --slow
+# The model gets a table. Each batch has three distinct rows on server 0 of two, and two on server 1.
+TABLE_ROWS = {"0": 3, "1": 2}
+TABLE = """
+import torch.distributed.tensor  # torch would import it in the first lookup, which delays that step.
+class WithTable(torch.nn.Module):
+    def __init__(self, dense):
+        super().__init__()
+        self.dense = dense
+        self.table = torch.nn.Embedding(512, 4, sparse=True, device="meta")
+    def forward(self, x):
+        return self.dense(x) + self.table(torch.tensor([0, 1, 1, 2, 256, 256, 257, 0]))
+model = WithTable(model)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+"""
 
 
 def script(before: str = "", late: str = "0") -> str:
@@ -53,6 +67,7 @@ class Asked:
     slow: str = ""
     servers: int = 1
     more: dict[str, Any] = field(default_factory=dict)
+    has_table: bool = False
 
 
 class Training:
@@ -65,7 +80,7 @@ class Training:
         whole["metadata"]["name"] = plan.name
         folder.mkdir()
         slow = ["--slow", f"worker-{SLOW}={plan.slow}:{LATE * 1000:g}ms"] if plan.slow else []
-        file = write(folder, text or script(TOGETHER), whole)
+        file = write(folder, text or script(TABLE * plan.has_table + TOGETHER), whole)
         with (folder / "output.txt").open("w") as output:
             self.process = subprocess.Popen(
                 command(file, folder / "run", *slow, *options),

@@ -6,11 +6,11 @@ import urllib.request
 import pytest
 import yaml
 
-from charts.dashboards.queries import NO_MODE, Presence
+from charts.dashboards.queries import NO_MODE, Presence, filled
 from tests.cluster.conftest import wait_for
 from tests.observability import grafana
 from tests.observability.conftest import RUNS, Watched
-from tests.observability.runs import LATE, PAUSE, SLOW, WORKERS
+from tests.observability.runs import LATE, PAUSE, SLOW, TABLE_ROWS, WORKERS
 from tests.support.charts_chart import CHART
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -47,6 +47,8 @@ def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> 
     special = {
         Presence.STRAGGLER: bool(plan.slow) and plan.mode in ROUNDS,
         Presence.SAVES: "checkpoint" in plan.more,
+        Presence.TABLES: plan.has_table,
+        Presence.PULLS: plan.has_table,
     }
 
     def wanted(presence: Presence) -> bool:
@@ -123,6 +125,35 @@ def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> N
     assert staleness > 1.5 * others
     assert page.values["worker"] == SLOW
     assert page.shown("Cost of the straggler") == []
+
+
+def test_table_metrics_count_one_pull_and_its_distinct_rows_per_step(watched: Watched) -> None:
+    def by(label: str, expr: str) -> dict[str, float]:
+        return {labels[label]: value for labels, value in watched.prometheus.ask(expr)}
+
+    # A scrape can fall inside a step, and a worker counts its steps a little later.
+    pulls = by("worker", "paceline_worker_pull_latency_seconds_count / on (instance) group_left paceline_worker_step")
+    assert pulls == pytest.approx({str(worker): 1 for worker in range(WORKERS)}, rel=0.15)
+    per_update = "/ on (instance) group_left paceline_server_model_version"
+    pulls = by("server", f"paceline_server_pull_seconds_count {per_update}")
+    assert pulls == pytest.approx(dict.fromkeys(TABLE_ROWS, WORKERS), rel=0.05)
+    for direction in ("pulled", "pushed"):
+        rows = by("server", f'paceline_server_table_rows_total{{direction="{direction}"}} {per_update}')
+        assert rows == pytest.approx({server: WORKERS * count for server, count in TABLE_ROWS.items()}, rel=0.05)
+    exported = '{__name__=~"paceline_.*_(pull|table)_.*"}'
+    assert {labels["training"] for labels, _ in watched.prometheus.ask(exported)} == {"clean"}
+
+
+def test_dashboard_shows_pull_latency_rows_and_load(watched: Watched) -> None:
+    page = watched.dashboard("clean")
+    ((_, latency, _),) = page.shown("Pull latency", "mean")
+    assert latency > 0
+    rows = {(labels["server"], labels["direction"]): value for _, value, labels in page.shown("Rows per second")}
+    for direction in ("pulled", "pushed"):
+        assert rows["0", direction] / rows["1", direction] == pytest.approx(TABLE_ROWS["0"] / TABLE_ROWS["1"], rel=0.15)
+    targets = [grafana.PANELS["training", title].targets[0] for title in ("Load by server", "Time spent updating")]
+    load, updating = (filled(target.expr, **page.values) for target in targets)
+    assert {labels["server"] for labels, _ in watched.prometheus.ask(f"{load} > {updating}")} == {*TABLE_ROWS}
 
 
 def test_healthy_training_has_no_straggler(watched: Watched) -> None:

@@ -56,6 +56,14 @@ def test_worker_stays_within_its_series_budget(level: Level, most: int) -> None:
     assert not any("_created" in name for name in samples(instruments))
 
 
+@pytest.mark.parametrize(("level", "more"), [(Level.DETAILED, 12), (Level.STANDARD, 0)])
+def test_tables_add_worker_series_only_at_level_detailed(level: Level, more: int) -> None:
+    instruments = recorded(level)
+    before = len(samples(instruments))
+    instruments.observe(metrics.PULL_LATENCY, 0.002)
+    assert len(samples(instruments)) == before + more
+
+
 @pytest.mark.parametrize("level", [Level.DETAILED, Level.STANDARD])
 def test_phases_add_up_to_the_wall_time(level: Level) -> None:
     instruments = recorded(level, row(), row())
