@@ -47,6 +47,7 @@ run: $(RUNNABLE) ## train the digits example: 2 servers, 4 workers
 	@echo "  $(BIN)/paceline run manifests/examples/digits.yaml --slow worker-2=30ms   # who makes whom wait"
 	@echo "  $(BIN)/paceline run manifests/examples/digits-async.yaml                  # nobody waits"
 	@echo "  $(BIN)/paceline run manifests/examples/language.yaml                      # 51 MB of parameters"
+	@echo "  $(BIN)/paceline run manifests/examples/word-vectors.yaml                  # embedding tables on servers"
 	@echo "  docs/tutorial.md                                                              # your own script"
 
 check: $(READY) ## lint and the unit tests

@@ -61,6 +61,22 @@ def test_language_model_learns_and_resumes_exactly(tmp_path: Path) -> None:
     assert results[0]["weights_sha256"] == results[1]["weights_sha256"]
 
 
+@pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.timeout(600)
+def test_word_vectors_example_finds_related_words(tmp_path: Path) -> None:
+    file = tmp_path / "word-vectors.yaml"
+    file.write_text((EXAMPLES / file.name).read_text().replace("/tmp/checkpoints", str(tmp_path / "checkpoints")))
+    whole = command(file, tmp_path / "run")
+    done = subprocess.run(whole, env=environment(), stdout=subprocess.PIPE, text=True, timeout=590)
+    assert done.returncode == 0, done.stdout
+    first, *_, last = (float(loss) for loss in re.findall(r"step \d+: loss ([\d.]+)", done.stdout))
+    assert last < 0.6 * first
+    nearest = {word: others.split(", ") for word, others in re.findall(r"nearest to (\w+): (.+)", done.stdout)}
+    for word, related in {"month": "year", "stdout": "stderr", "encode": "decode", "true": "false"}.items():
+        assert related in nearest[word], done.stdout
+
+
 @pytest.fixture(scope="session")
 def pretrained() -> str:
     """Download the pretrained model, or skip the test, and return the model's name."""

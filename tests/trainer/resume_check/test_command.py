@@ -114,7 +114,9 @@ def test_unsavable_state_is_named(tmp_path):
 
 @pytest.mark.sweep
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora"])
+@pytest.mark.parametrize(
+    "name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora", "word-vectors"]
+)
 def test_examples_resume_exactly(tmp_path, name):
     done = check(tmp_path, EXAMPLES / f"{name}.yaml", "--steps", 60 if name.startswith("digits") else 10)
     assert done.returncode == 0, done.stdout + done.stderr
