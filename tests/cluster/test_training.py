@@ -84,6 +84,21 @@ def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
     assert match[1] in run_in_a_pod(trainings, manifest), "its text is the standard library of the image's Python"
 
 
+def test_word_vectors_train_with_tables_on_two_servers(trainings: Trainings) -> None:
+    manifest = example("word-vectors")
+    del manifest["spec"]["checkpoint"], manifest["spec"]["parameterServer"]["template"]  # They need a volume.
+    manifest["spec"]["workers"]["replicas"] = 1
+    container_of(manifest)["command"] += ["--steps", "30"]
+    trainings.apply(manifest)
+    status = trainings.wait("word-vectors")
+    assert status["phase"] == "Succeeded", status
+    assert (status["step"], status["restarts"]) == (30, 0)
+    log = trainings.kubectl("logs", "word-vectors-worker-0")
+    first, last = (float(loss) for loss in re.findall(r"step \d+: loss ([\d.]+)", log))
+    assert last < first
+    assert re.search(r"nearest to socket: \w+(, \w+){4}", log), log
+
+
 def run_in_a_pod(trainings: Trainings, manifest: dict[str, Any]) -> str:
     """Return the output of `paceline run` in a pod of the same image."""
     trainings.kubectl("create", "configmap", "manifest", f"--from-literal=local.yaml={yaml.safe_dump(manifest)}")
