@@ -39,5 +39,15 @@ def switched(hosts: int, bits_per_second: float) -> Iterator[list[Host]]:
         yield made
 
 
+@contextmanager
+def isolated() -> Iterator[Host]:
+    """Create a network that has only loopback, for servers that listen on every interface. This needs user namespaces."""
+    command = ["unshare", "--map-root-user", "--net", "sh", "-c", "ip link set lo up && echo && exec cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        if not (holder.stdout and holder.stdout.readline()):
+            raise RuntimeError("cannot create a network namespace; install iproute2, and allow user namespaces")
+        yield Host(prefix=("nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"))
+
+
 def _run(command: str) -> None:
     subprocess.run(command.split(), check=True)

@@ -1,10 +1,7 @@
 """One process of a step-time benchmark. A worker makes steps when the benchmark asks, and answers with their time."""
 
 import json
-import os
-import socket
 import sys
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -17,6 +14,7 @@ from torch.utils.data import DataLoader
 import paceline
 from benchmarks import bare_server, rpc_server
 from benchmarks.shaped_models import build
+from benchmarks.turns import repeated, take_turns
 
 Step = Callable[[torch.Tensor], None]
 Settings = dict[str, Any]
@@ -91,13 +89,7 @@ def main(settings: Settings) -> None:
         return
     step = WORKERS[settings["library"]](*build(settings["model"], settings["optimizer"]), settings)
     batches = iter(paceline.shard(DataLoader(torch.randint(256, (8192, 65)), batch_size=4)))
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(os.path.join(settings["folder"], "control"))
-        for line in connection.makefile():
-            start = time.perf_counter()
-            for _ in range(int(line)):
-                step(next(batches))
-            connection.sendall(f"{time.perf_counter() - start}\n".encode())
+    take_turns(settings["folder"], repeated(lambda: step(next(batches))))
 
 
 if __name__ == "__main__":

@@ -7,10 +7,11 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,17 @@ class Usage:
     peak_bytes: int
 
 
+@dataclass(frozen=True)
+class Process:
+    """How to start one process. If its name starts with `worker` or `server`, that is its role."""
+
+    name: str
+    arguments: Sequence[str]
+    variables: dict[str, str] = field(default_factory=dict)
+    host: Host = field(default_factory=Host)
+    python: str = sys.executable
+
+
 class Run:
     """A training that stands still between turns."""
 
@@ -74,7 +86,7 @@ class Run:
             self._steps += steps
             for name, now in self._cpu_times().items():
                 self._cpu_seconds[name] += now - before[name]
-        return seconds / steps
+        return seconds / max(steps, 1)
 
     def usage(self, role: str) -> Usage | None:
         """Return the largest usage among the processes of a role, `worker` or `server`, or None if there are none."""
@@ -86,15 +98,37 @@ class Run:
             max(self._cpu_seconds[n] for n in names) / self._steps, max(int(p.split()[0]) << 10 for p in peaks)
         )
 
+    def cpu_seconds(self, role: str) -> float:
+        """Return the CPU time that all processes of a role have used in the turns that count."""
+        return sum(seconds for name, seconds in self._cpu_seconds.items() if name.startswith(role))
+
+    def keep_busy(self, steps: int, seconds: float) -> None:
+        """Print the process ids for a profiler, then make turns for some time and print what each has cost."""
+        print(", ".join(f"{name}: pid {process.pid}" for name, process in self._processes.items()), flush=True)
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            before = dict(self._cpu_seconds)
+            step = self.turn(steps)
+            used = [f"{name} {1e3 * (now - before[name]) / steps:.1f}" for name, now in self._cpu_seconds.items()]
+            print(f"{1e3 * step:.1f} ms a step; CPU ms: {', '.join(used)}", flush=True)
+
+    def log(self, name: str) -> str:
+        """Return a process's output so far."""
+        return (self._folder / name).read_text()
+
     def readable(self, connection: socket.socket) -> socket.socket:
         """Wait for data or a connection. Raises RuntimeError if a process ends."""
         while not select.select([connection], [], [], 1.0)[0]:
-            if any(process.poll() is not None for process in self._processes.values()):
-                self._fail()
+            self.check_alive()
         return connection
 
+    def check_alive(self) -> None:
+        """Raise RuntimeError if a process has ended."""
+        if any(process.poll() is not None for process in self._processes.values()):
+            self._fail()
+
     def _fail(self) -> bytes:
-        logs = [f"{name}:\n{(self._folder / name).read_text()[-2000:]}" for name in self._processes]
+        logs = [f"{name}:\n{self.log(name)[-2000:]}" for name in self._processes]
         raise RuntimeError("a process of the benchmark has ended\n" + "\n".join(logs))
 
     def _cpu_times(self) -> dict[str, float]:
@@ -105,27 +139,34 @@ class Run:
 def started(system: System, workload: Workload, hosts: Sequence[Host] = ()) -> Iterator[Run]:
     """Start a training and warm it up. `hosts` are those of the server and then of each worker."""
     hosts = hosts or [Host()] * (1 + workload.workers)
+    with running(lambda folder: _commands(system, workload, hosts, folder), workload.workers) as run:
+        run.turn(WARM_UP_STEPS, counts=False)
+        yield run
+
+
+@contextmanager
+def running(commands: Callable[[Path], Iterable[Process]], workers: int) -> Iterator[Run]:
+    """Start the processes that `commands` returns for a temporary folder, and wait until `workers` of them take turns."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
         listener = stack.enter_context(socket.create_server(str(folder / "control"), family=socket.AF_UNIX))
         processes = {}
-        for name, host, arguments, variables in _commands(system, workload, hosts, folder):
-            processes[name] = stack.enter_context(
+        for each in commands(folder):
+            processes[each.name] = stack.enter_context(
                 subprocess.Popen(
-                    [*host.prefix, sys.executable, *arguments],
+                    [*each.host.prefix, each.python, *each.arguments],
                     env=environment()
-                    | variables
-                    | {"GLOO_SOCKET_IFNAME": host.interface, "TP_SOCKET_IFNAME": host.interface},
+                    | each.variables
+                    | {"GLOO_SOCKET_IFNAME": each.host.interface, "TP_SOCKET_IFNAME": each.host.interface},
                     cwd=ROOT,
                     stdin=subprocess.PIPE,
-                    stdout=stack.enter_context((folder / name).open("w")),
+                    stdout=stack.enter_context((folder / each.name).open("w")),
                     stderr=subprocess.STDOUT,
                 )
             )
-            stack.callback(processes[name].kill)
+            stack.callback(processes[each.name].kill)
         run = Run(processes, folder)
-        run.workers = [stack.enter_context(run.readable(listener).accept()[0]) for _ in range(workload.workers)]
-        run.turn(WARM_UP_STEPS, counts=False)
+        run.workers = [stack.enter_context(run.readable(listener).accept()[0]) for _ in range(workers)]
         yield run
 
 
@@ -135,10 +176,8 @@ def by_turns(run: Run, baseline: Run, turns: int, steps: int) -> tuple[float, li
     return statistics.median(own for _, own in pairs), [own / base for base, own in pairs]
 
 
-def _commands(
-    system: System, workload: Workload, hosts: Sequence[Host], folder: Path
-) -> Iterator[tuple[str, Host, list[str], dict[str, str]]]:
-    """Yield each process's name, host, arguments and variables."""
+def _commands(system: System, workload: Workload, hosts: Sequence[Host], folder: Path) -> Iterator[Process]:
+    """Yield the server, if there is one, and the workers."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         server = f"{hosts[0].address}:{free.getsockname()[1]}"
     settings = asdict(system) | asdict(workload) | {"folder": str(folder), "server": server}
@@ -149,11 +188,11 @@ def _commands(
     variables: list[dict[str, str]] = [{}] * len(hosts)
     if system.library == "paceline":
         variables = [launch.to_environment() for launch in _launches(system, workload, server, folder)]
-        yield "server", hosts[0], ["-m", "paceline.server"], variables[0]
+        yield Process("server", ["-m", "paceline.server"], variables[0], hosts[0])
     elif system.library != "ddp":
-        yield "server", hosts[0], arguments(None), {}
+        yield Process("server", arguments(None), {}, hosts[0])
     for rank in range(workload.workers):
-        yield f"worker-{rank}", hosts[1 + rank], arguments(rank), variables[1 + rank]
+        yield Process(f"worker-{rank}", arguments(rank), variables[1 + rank], hosts[1 + rank])
 
 
 def _launches(system: System, workload: Workload, server: str, folder: Path) -> Iterator[Launch]:
