@@ -11,6 +11,7 @@ from pathlib import Path
 
 import paceline
 import paceline.client
+import paceline.optim
 
 FOLDER = Path(__file__).parent
 INTEGRATIONS = FOLDER.parent / "trainer/paceline/integrations"
@@ -103,6 +104,10 @@ def api_page() -> Iterator[str]:
         if names := [name for name in sorted(paceline.__all__) if group(name) == heading]:
             yield f"## {heading}"
             yield from map(api_entry, names)
+    yield "## Optimizers"
+    for name in paceline.optim.__all__:
+        kind = getattr(paceline.optim, name)
+        yield entry(f"### {name}", f"class paceline.optim.{name}{signature(kind)}", kind.__doc__)
 
 
 def members(kind: type) -> Iterator[str]:

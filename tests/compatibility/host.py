@@ -56,6 +56,8 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
         told = training._explain(problem) if training else problem
         error = f"{type(told).__name__}: {told}"
         traceback.print_exc()
+    if error is None:
+        _save(names, Path(task["weights"]))  # Before the worker leaves, because tables are read from the servers.
     if error is None and training is not None:
         try:
             training._end()
@@ -63,8 +65,6 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
             training._web.server_close()
         except Exception as problem:
             error = f"{type(problem).__name__}: {problem}"
-    if error is None:
-        _save(names, Path(task["weights"]))
     return {"error": error, "result": names.get("result")}
 
 

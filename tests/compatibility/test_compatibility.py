@@ -8,12 +8,13 @@ import pytest
 import torch
 
 from tests.compatibility.rows import ROWS
+from tests.compatibility.rows.tables import TABLES
 from tests.compatibility.runner import Hosts, Ran, Weights
-from tests.compatibility.table import MODES, Row
+from tests.compatibility.table import MODES, SERVERS, Row
 
 pytestmark = pytest.mark.slow
 # The simulated device lacks these kernels.
-NOT_SIMULATED = ("an embedding with sparse gradients", "a recurrent network", "SyncBatchNorm")
+NOT_SIMULATED = ("a recurrent network", "SyncBatchNorm", *(row.name for row in TABLES))
 ALWAYS_ON_DEVICE = ("tied weights", "autocast to bfloat16", "GradScaler with `fused=True`")
 DEVICE_ROWS = [
     pytest.param(row, id=row.name, marks=() if row.name in ALWAYS_ON_DEVICE else pytest.mark.sweep)
@@ -55,7 +56,15 @@ def test_script_matches_single_process_on_a_device(device_hosts: Hosts, row: Row
     check_row(device_hosts, row, mode, tmp_path)
 
 
-def check_row(hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", SERVERS)
+@pytest.mark.parametrize("row", TABLES, ids=[row.name for row in TABLES])
+@pytest.mark.sweep_except("an embedding with sparse gradients-Synchronous", "weighted bags with Adagrad-Synchronous")
+def test_tables_on_a_device_match_a_single_process_on_the_cpu(device_hosts, hosts, row, mode, tmp_path):
+    """Tables on servers need no sparse tensors on the device, but one process does."""
+    check_row(device_hosts, row, mode, tmp_path, reference=hosts)
+
+
+def check_row(hosts: Hosts, row: Row, mode: str, tmp_path: Path, reference: Hosts | None = None) -> None:
     ran = hosts.together(row, mode, tmp_path)
     if mode in row.refused:
         assert ran.errors
@@ -63,7 +72,7 @@ def check_row(hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
         return
     assert not ran.errors, ran.errors
     check_workers(row, mode, ran)
-    alone = hosts.alone(row, tmp_path)
+    alone = (reference or hosts).alone(row, tmp_path)
     assert not alone.errors, alone.errors
     if row.same(mode):
         check_same(alone.of_workers[0], ran.of_workers[0], row)

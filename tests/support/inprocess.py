@@ -89,11 +89,14 @@ class Served:
 class Trainee:
     """A worker in this thread."""
 
-    def __init__(self, addresses: str, width: int = 80, **more: object) -> None:
+    def __init__(self, addresses: str, width: int = 80, has_table: bool = False, **more: object) -> None:
         with SEEDING:
             torch.manual_seed(1)
             self.model = torch.nn.Sequential(torch.nn.Linear(40, width), torch.nn.BatchNorm1d(width))
-        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.01)
+            if has_table:
+                self.model.insert(0, torch.nn.EmbeddingBag(160, 40, sparse=True))
+        self.has_table = has_table
+        self.optimizer = (torch.optim.SGD if has_table else torch.optim.Adam)(self.model.parameters(), lr=0.01)
         worker = launch(Role.WORKER, addresses, **more)
         self.session = new_session(worker)
         self.session.add(self.model, self.optimizer)
@@ -102,7 +105,7 @@ class Trainee:
         for number in numbers:
             self.optimizer.zero_grad()
             x = torch.arange(160, dtype=torch.float32).reshape(4, 40)
-            self.model(x + number).pow(3).mean().backward()
+            self.model((x.long() + number) % 160 if self.has_table else x + number).pow(3).mean().backward()
             self.optimizer.step()
 
     def vanish(self) -> None:
@@ -118,12 +121,13 @@ class Trainee:
                 channel.close()
 
     def weights(self) -> dict[str, torch.Tensor]:
+        found = {name: tensor.clone() for name, tensor in self.model.state_dict().items()}
         self.session.leave()
-        return {name: tensor.clone() for name, tensor in self.model.state_dict().items()}
+        return found
 
 
-def train(address: str, steps: int, width: int = 80) -> dict[str, torch.Tensor]:
-    trainee = Trainee(address, width)
+def train(address: str, steps: int, width: int = 80, has_table: bool = False) -> dict[str, torch.Tensor]:
+    trainee = Trainee(address, width, has_table)
     trainee.steps(range(steps))
     return trainee.weights()
 

@@ -115,6 +115,11 @@ class Knobs:
         return self.greatest_delay is not None
 
     @property
+    def allows_prefetch(self) -> bool:
+        """Return True if a gradient may come from rows that were read before the worker's previous update."""
+        return self.quorum == 1 and self.greatest_delay != 0 and self.local is None
+
+    @property
     def calls_workers(self) -> bool:
         """Return True if servers contact workers, to request local-step changes or to report a stale gradient."""
         return self.local is not None or self.rejects_late

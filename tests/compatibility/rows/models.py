@@ -176,21 +176,6 @@ for step in range(STEPS):
 """,
     ),
     Row(
-        "an embedding with sparse gradients",
-        """
-model = seeded(lambda: nn.Sequential(nn.Embedding(50, 6, sparse=True), nn.Linear(6, 3)))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-model, optimizer = paceline.distribute(model, optimizer)
-for step in range(STEPS):
-    x, y = batch(step)
-    x = (x[:, 0].abs() * 20).long() % 50
-    optimizer.zero_grad()
-    F.cross_entropy(model(x), y).backward()
-    optimizer.step()
-""",
-        refused=refused(r"0\.weight .*sparse.*AllReduce", *SERVERS),
-    ),
-    Row(
         "activation checkpointing",
         """
 from torch.utils.checkpoint import checkpoint

@@ -65,7 +65,7 @@ def recorded() -> dict[str, list[Sequence_]]:
     relay = Cutting(first.address, random.Random(0), cuts=0)
     more: dict[str, Any] = {"shards": 2, "gradients": {"maxNorm": 1.0}}
     second = Served(ordinal=1, addresses=relay.address, **more)
-    trainee = Trainee(f"{relay.address},{second.address}", WIDTH, **more)
+    trainee = Trainee(f"{relay.address},{second.address}", WIDTH, has_table=True, **more)
     trainee.steps(range(2))
     trainee.optimizer.state_dict()
     use_the_store(launch(Role.WORKER, relay.address))
@@ -78,6 +78,7 @@ def recorded() -> dict[str, list[Sequence_]]:
         conversation = frames(bytes(sent))
         name = next(n for n in NAMES if f'"channel":"{n}"'.encode() in conversation[0][1])
         found.setdefault(name, []).append(conversation)
+    assert {FrameKind.PUSH, FrameKind.PULL, FrameKind.ROWS} <= {header.kind for header, _ in found["lane"][0]}
     return found
 
 
@@ -176,10 +177,12 @@ class Attacked:
         more: dict[str, Any] = {"workers": 2}
         tls = [str(credentials / f"worker-{rank}") for rank in range(2)]
         other = threading.Thread(
-            target=lambda: self._leave(Trainee(self.served.address, WIDTH, ordinal=1, tls=tls[1], **more))
+            target=lambda: self._leave(
+                Trainee(self.served.address, WIDTH, has_table=True, ordinal=1, tls=tls[1], **more)
+            )
         )
         other.start()
-        self.honest = Trainee(self.served.address, WIDTH, tls=tls[0], **more)
+        self.honest = Trainee(self.served.address, WIDTH, has_table=True, tls=tls[0], **more)
         self.honest.steps(range(1))
         other.join(20)
         eventually(lambda: self.served.service.membership.left == {1})
@@ -299,7 +302,7 @@ def test_fuzzed_worker_frames_change_no_weights(
 
 def alone() -> dict[str, torch.Tensor]:
     plain = Served()
-    found = train(plain.address, STEPS, WIDTH)
+    found = train(plain.address, STEPS, WIDTH, has_table=True)
     plain.stop()
     return found
 

@@ -28,7 +28,7 @@ PARTS = {
     Cause.GARBAGE_COLLECTION: "garbage collection",
     Cause.BETWEEN_STEPS: "the script's work between steps",
     Cause.COMMUNICATION: "the exchange of gradients",
-    Cause.SERVER: "the slowest server's update",
+    Cause.SERVER: "the slowest server's work",
 }
 OF_NOBODY = {
     Cause.UNEVEN_BATCHES: "whoever has the largest input is last, by {} per step",

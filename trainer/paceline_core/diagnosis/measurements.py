@@ -14,7 +14,7 @@ class Work(NamedTuple):
     link: float = 0.0  # Encoding, sending and receiving.
     wait: float = 0.0
     size: float = 0.0  # The number of elements in the model's inputs, or 0 if that is unknown.
-    server: float = 0.0  # Seconds that the slowest server needs for an update.
+    server: float = 0.0  # Seconds that the slowest server needs for an update, and for the pulls of rows.
 
     @property
     def own(self) -> float:

@@ -1,16 +1,20 @@
 """Embedding tables on the servers train as they do in one process."""
 
 import random
+import time
 
 import pytest
 import torch
 from torch import nn
 
 import paceline
+from paceline.backends.parameter_server.server.table_shard import TableShard
+from paceline.control import status
 from paceline.model import embeddings
 from paceline.optim import RowWiseAdagrad
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind
+from paceline_core.attribution import MIN_ROUNDS
 from paceline_core.launch import Role
 from tests.support import tables
 from tests.support.inprocess import Cutting, Served, launch
@@ -193,3 +197,23 @@ def test_cut_connections_change_no_weights(tmp_path):
     assert served.error is None
     assert relay.done >= 15
     assert_close(saved(tmp_path), one_process("SparseAdam", 1, steps=30, device="meta"), 1e-9)
+
+
+def test_server_that_is_slow_to_read_rows_is_a_finding(tmp_path, monkeypatch):
+    read = TableShard.read
+    monkeypatch.setattr(TableShard, "read", lambda *arguments: (time.sleep(0.2), read(*arguments)))
+    served = Served(tmp_path)
+    worker = Worker(0, new_session(launch(Role.WORKER, served.address)))
+    try:
+        table = nn.Embedding(10, 2, sparse=True)
+        optimizer = torch.optim.SGD(table.parameters())
+        worker.distribute(table, optimizer)
+        for _ in range(MIN_ROUNDS + 2):
+            optimizer.zero_grad()
+            table(torch.tensor([1])).sum().backward()
+            optimizer.step()
+        worker.session.leave()
+    finally:
+        served.stop()
+    finding, *_ = status.summary(served.service.plane)["findings"]
+    assert finding["cause"] == "server"

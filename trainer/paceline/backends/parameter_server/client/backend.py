@@ -18,10 +18,11 @@ from paceline.model.gradient_heap import keep_freed_memory
 from paceline.model.row_updates import ROW_OPTIMIZERS
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
+from paceline_core.modes import either
 
 NO_PREFETCH = (
     "paceline.prefetch() is ignored, because this strategy accepts no gradients of stale rows; remove the call, or use "
-    "the Asynchronous strategy with a maxStaleness above 0"
+    f"{either(lambda mode: mode.knobs.allows_prefetch)} with a staleness limit above 0"
 )
 NO_TABLE_STATE = (
     "optimizer.state_dict() lacks the state of embedding tables, which stays on the servers; save and resume it with "
@@ -51,8 +52,7 @@ class ParameterServerBackend(ServerSession[Exchange]):
         wanted = {tables.get(id(getattr(module, "weight", None))): own for module, own in ids.items()}
         if None in wanted:
             raise UsageError("the keys in paceline.prefetch() must be distributed embeddings with sparse=True")
-        knobs = self.launch.spec.knobs
-        if knobs.quorum != 1 or knobs.greatest_delay == 0:
+        if not self.launch.spec.knobs.allows_prefetch:
             self._warn_once(NO_PREFETCH)
             return
         for group in groups:
