@@ -14,8 +14,8 @@ import pytest
 import paceline
 from paceline.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.backends.all_reduce.member import RingMember
-from paceline.backends.parameter_server.server.executor import waited_for
 from paceline.backends.parameter_server.server.gradient_norm import NORM, Norms
+from paceline.backends.parameter_server.server.outcomes import waited_for
 from paceline.control.gathering import Call, Gathering
 from paceline.control.key_value_store import KeyValueStore
 from paceline.control.membership import Membership

@@ -1,10 +1,14 @@
-"""Tensor subclasses without memory: the weight of a table on the servers, and rows that are on their way."""
+"""Tensor subclasses without memory: the weight of a table on the servers, and rows that are on their way.
+
+torch.compile breaks its graph at a lookup. `torch.compiler.disable` would import the compiler with this module.
+"""
 
 import copy
 from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
+from torch._compile import _disable_dynamo
 from torch.nn import functional
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_map_only
@@ -58,6 +62,7 @@ class RemoteWeight(torch.Tensor):
         pass
 
     @classmethod
+    @_disable_dynamo
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with torch._C.DisableTorchFunctionSubclass():
             if func is functional.embedding and type(args[1]) is cls:
@@ -67,6 +72,7 @@ class RemoteWeight(torch.Tensor):
             return func(*args, **kwargs or {})
 
     @classmethod
+    @_disable_dynamo
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         for position, declared in enumerate(func._schema.arguments):
@@ -150,6 +156,7 @@ class PendingTensor(torch.Tensor):
         pass
 
     @classmethod
+    @_disable_dynamo
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         result = func(*map(_resolved, args), **{name: _resolved(value) for name, value in kwargs.items()})

@@ -25,14 +25,12 @@ from paceline_core.launch import Launch
 from paceline_core.results_policy import HELD_BYTES, is_stored
 
 
-def save(
-    tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None, is_atomic: bool = True
-) -> None:
-    """Write a safetensors file, without copying contiguous CPU tensors. Raises OSError.
+def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None) -> None:
+    """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
 
     Tensors that share memory are each stored in full.
     """
-    temporary = path.with_suffix(".tmp") if is_atomic else path
+    temporary = path.with_suffix(".tmp")
     cpu_tensors = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
     specs = {
         name: TensorSpec(

@@ -17,12 +17,18 @@ from paceline.model.table_layout import STRIPE
 
 WEIGHT = "weight"
 STEP = "step"
+SERVERS = "servers"
 PIECE_BYTES = 8 << 20
 
 
 def key(bank: int, column: str) -> str:
     """Return the name of a bank's weights or state in a file."""
     return f"{bank}:{column}"
+
+
+def metadata(servers: int) -> dict[str, str]:
+    """Return the metadata of each server's file."""
+    return {SERVERS: str(servers)}
 
 
 def stripe_bytes(stored: StoredTensor) -> int:
@@ -41,12 +47,22 @@ def read_stripes(stored: StoredTensor, first: int, count: int) -> NDArray[numpy.
 
 
 class StoredTables:
-    """The tables of one optimizer group. `paths` are the files of all servers, in order."""
+    """The tables of one optimizer group. `paths` are the files of all servers, in order.
+
+    Raises OSError, or ValueError if a file is missing or malformed.
+    """
 
     def __init__(self, signature: Signature, paths: Sequence[Path]) -> None:
         self._infos = signature.tables
         self._banks = table_layout.banks(signature)
-        self._files = [safetensors_files.contents(path)[0] for path in paths]
+        self._files = []
+        for path in paths:
+            tensors, stored = safetensors_files.contents(path)
+            if stored != metadata(len(paths)):
+                raise ValueError(
+                    f"{path.name} was written by one of {stored.get(SERVERS)} servers, not of {len(paths)}"
+                )
+            self._files.append(tensors)
 
     def pieces(self, table: int) -> Iterator[bytes | memoryview]:
         """Yield a table's bytes. Raises OSError, or ValueError if rows are missing."""

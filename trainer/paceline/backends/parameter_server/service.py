@@ -202,7 +202,7 @@ class ParameterService(ServerShell):
         if not self.plane.finished:
             self.membership.fail(error)
             for executor in list(self.executors.values()):
-                executor.fail(error)
+                executor.outcomes.fail(error)
 
     def _open(self) -> None:
         if self.leader:
@@ -235,7 +235,7 @@ class ParameterService(ServerShell):
         if (server := self._lost_server(GONE_SECONDS if terminating else self.launch.timeouts.retry)) is not None:
             self._rescue(server)
         executors = list(self.executors.values())
-        failure = self.membership.failure or next((e.failure for e in executors if e.failure), None)
+        failure = self.membership.failure or next(filter(None, (each.outcomes.failure for each in executors)), None)
         if failure is not None:
             error = for_peers(failure, f"ps-{self.launch.ordinal}")
             if self.leader:
@@ -374,7 +374,7 @@ class ParameterService(ServerShell):
         is_interrupted = self.termination and len(self.membership.left) < self.launch.world_size
         writes = self.launch.output or (self.launch.weights and not is_interrupted)
         for group, executor in sorted(self.executors.items()):
-            if executor.failure is None:
+            if executor.outcomes.failure is None:
                 executor.stop()
             if writes and executor.has_parameters and (folder := final_weights.folder(executor, self.launch)):
                 try:

@@ -125,6 +125,18 @@ def test_merging_a_large_table_holds_only_pieces(tmp_path):
     assert torch.equal(merged["weight"][::997], sample)
 
 
+def test_merge_refuses_the_files_of_too_few_servers(tmp_path):
+    def script(worker):
+        table = torch.nn.Embedding(1500, 2, sparse=True)  # Three servers would hold as many rows each as four.
+        worker.distribute(table, torch.optim.SGD(table.parameters()))
+
+    together(script, tmp_path, workers=1, shards=4)
+    for file in tmp_path.glob("weights-ps-3.*"):
+        file.unlink()
+    with pytest.raises(ValueError, match="one of 4 servers, not of 3"):
+        saved(tmp_path)
+
+
 @pytest.mark.parametrize(
     ("optimizer", "state"), [("SGD", 0), ("Adagrad", 1 << 30), ("paceline.optim:RowWiseAdagrad", 1 << 24)]
 )

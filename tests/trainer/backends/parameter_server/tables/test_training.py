@@ -106,6 +106,33 @@ def test_max_norm_covers_tables_and_dense_parameters(tmp_path):
     assert_close(saved(tmp_path), model.state_dict())
 
 
+def test_gradient_scaler_unscales_rows(tmp_path):
+    def script(worker):
+        model, [optimizer] = distributed(worker, "Adagrad", dtype=torch.float32)
+        scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+        for step in range(tables.STEPS):
+            optimizer.zero_grad()
+            scaler.scale(tables.loss(model, step, worker.rank)).backward()
+            if step % 2:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+
+    together(script, tmp_path)
+    assert_close(saved(tmp_path), one_process("Adagrad", 2, dtype=torch.float32), 1e-5)
+
+
+@pytest.mark.sweep
+@pytest.mark.filterwarnings("ignore")
+def test_compiled_model_equals_one_process(tmp_path):
+    def script(worker):
+        model, optimizers = distributed(worker, "SGD")
+        train(torch.compile(model, backend="aot_eager"), optimizers, [0])
+
+    together(script, tmp_path, workers=1)
+    assert_close(saved(tmp_path), one_process("SGD", 1))
+
+
 def test_non_finite_rows_skip_the_update_on_all_servers(tmp_path):
     def script(worker):
         model, optimizers = distributed(worker, "Adagrad")

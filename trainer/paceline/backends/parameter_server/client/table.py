@@ -181,7 +181,7 @@ class Table:
         parts = [Rows(ids, values.wait()) for ids, values in self._new_gradients]
         if self._gradient is None:
             return parts
-        ids, values = sparse_parts(self._gradient)
+        ids, values = sparse_parts(self._gradient.cpu())  # Module.to() moves a gradient in place.
         return [Rows(ids.numpy(), values), *parts]
 
     def _padding(self, options: dict[str, Any]) -> int | None:

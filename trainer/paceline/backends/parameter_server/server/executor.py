@@ -5,13 +5,13 @@ import math
 import queue
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from paceline.backends.parameter_server.server.merging import Merging
+from paceline.backends.parameter_server.server.outcomes import Outcome, Outcomes, ReplyProgress
 from paceline.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
 from paceline.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.backends.parameter_server.server.shard import Push, Shard
@@ -19,8 +19,8 @@ from paceline.backends.parameter_server.server.table_shard import TableShard, sq
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.model.tensor_bytes import Bytes, Data
 from paceline.telemetry.process_trace import Update
-from paceline_core import finiteness, limits
-from paceline_core.errors import NotFinite, PeerLost, UsageError
+from paceline_core import finiteness
+from paceline_core.errors import NotFinite, UsageError
 from paceline_core.events import Action, Admit, Apply, Postpone, Refresh, Reject, Reply, Save
 from paceline_core.finiteness import NONFINITE
 
@@ -28,33 +28,6 @@ SHOWN = 3  # Changed tensors that an error message names.
 NORM_EPSILON = 1e-6  # The same value that torch.nn.utils.clip_grad_norm_ adds to the norm.
 T = TypeVar("T")
 log = logging.getLogger("paceline")
-
-
-@dataclass
-class ReplyProgress:
-    """The number of buckets that are ready to send, shared by the workers of one round."""
-
-    ready: int = 0
-
-
-@dataclass
-class Outcome:
-    """The result of a worker's push or join. The first `progress.ready` parameter buckets can already be sent."""
-
-    incarnation: int
-    step: int
-    accepted: bool
-    version: int
-    delay: int = 0
-    reason: str = ""
-    untrained: dict[int, Data] = field(default_factory=dict)  # Changed since the worker's last reply.
-    lowest: int = 0  # The lowest participating rank.
-    reached: int = 0  # On a replacement's join: the last decided step of the lost worker.
-    save: int = 0  # The step of the checkpoint for which the worker must send its state.
-    last: bool = False  # The worker must make no further step after that checkpoint.
-    ignored: bool = False  # The script's changes were not applied, because this is not the lowest worker.
-    watched: frozenset[int] = frozenset()  # On a join: the parameters that scripts have changed between steps.
-    progress: ReplyProgress = field(default_factory=ReplyProgress)
 
 
 @dataclass(frozen=True)
@@ -103,7 +76,7 @@ class Executor:
             shard.exempt_from_clipping(n for n, group in enumerate(shard.signature.groups) if group)
         self._observe = observe
         self.pushes: dict[int, Push] = {}  # Complete, but not yet applied.
-        self.outcomes: dict[int, Outcome] = {}  # The latest for each worker.
+        self.outcomes = Outcomes()
         # By worker: its incarnation and the untrained tensors that it sent.
         self._sent_untrained: dict[int, tuple[int, dict[int, Data]]] = {}
         # For each push whose reply is delayed: whether its update was skipped, whether its changes were ignored, and
@@ -117,20 +90,12 @@ class Executor:
         self.update_seconds = 0.0  # From the order to the end of the latest update.
         self.has_parameters = False  # The initial ones have arrived, from worker 0 or a checkpoint.
         self.lowest = 0
-        self._asks_last = False
-        self._asking = 0  # The step of the checkpoint that needs the workers' states.
-        self._asked = set[int]()  # Workers that were already asked for theirs.
-        self.failure: Exception | None = None
         self.prepared: PreparedUpdate | None = None  # Prepared, but not yet applied.
         self.is_replicated = False  # The replica held the complete shard before the latest update.
         self.unsound = False  # The shard changed outside an update, so shards may disagree until the next one.
         self._halted = False
         self._orders: queue.SimpleQueue[tuple[float, Sequence[Action]] | Callable[[], None] | None]
         self._orders = queue.SimpleQueue()
-        lock = threading.RLock()
-        self._news = threading.Condition(lock)  # Notified when a bucket of a reply is ready.
-        # One for each worker, so that an outcome does not wake the connections of all the others.
-        self._news_for = defaultdict[int, threading.Condition](lambda: threading.Condition(lock))
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
         self._thread.start()
 
@@ -163,7 +128,7 @@ class Executor:
         """Free the buffer of a worker that will not come back, after all queued actions."""
 
         def free() -> None:
-            last = self.outcomes.get(worker)
+            last = self.outcomes.latest.get(worker)
             is_replaced = last is not None and last.incarnation != incarnation
             if not is_replaced and worker not in self.pushes:
                 self.shard.release(worker)
@@ -203,13 +168,6 @@ class Executor:
             self.version = version
             self.prepared = None
 
-    def fail(self, error: Exception) -> None:
-        """Raise `error` in every waiting thread."""
-        with self._news:
-            self.failure = self.failure or error
-            for news in (self._news, *self._news_for.values()):
-                news.notify_all()
-
     def stop(self) -> None:
         """Drain the queue and stop, then apply the changes that the most up-to-date script made after its last step."""
         self._orders.put(None)
@@ -226,31 +184,7 @@ class Executor:
 
     def _max_trailing_updates(self) -> int:
         """Return how many updates may follow a worker that ends with the others: two each, in flight and last."""
-        return 0 if self.rules.reads_parameters else 2 * len(self.outcomes)
-
-    def outcome(self, worker: int, incarnation: int, step: int, timeout: float) -> Outcome | None:
-        """Wait for the outcome of a push. Returns None after `timeout` seconds."""
-
-        def is_decided() -> bool:
-            last = self.outcomes.get(worker)
-            return self.failure is not None or (
-                last is not None and (last.incarnation, last.step) == (incarnation, step)
-            )
-
-        with self._news:
-            decided = self._news_for[worker].wait_for(is_decided, timeout)
-            if self.failure is not None:
-                raise self.failure
-            return self.outcomes[worker] if decided else None
-
-    def ready(self, outcome: Outcome, bucket: int) -> None:
-        """Wait until a bucket of the reply can be sent."""
-        if outcome.progress.ready > bucket:
-            return
-        with self._news:
-            self._news.wait_for(lambda: outcome.progress.ready > bucket or self.failure is not None)
-            if self.failure is not None:
-                raise self.failure
+        return 0 if self.rules.reads_parameters else 2 * len(self.outcomes.latest)
 
     def reply_buffer(self, worker: int, bucket: int) -> Bytes:
         """Return the buffer that holds one bucket of the worker's reply."""
@@ -268,10 +202,10 @@ class Executor:
                     except Interrupted:
                         self._halted = True
         except (UsageError, NotFinite) as error:
-            self.fail(error)
+            self.outcomes.fail(error)
         except Exception as error:
             error.add_note("the update on the server failed")
-            self.fail(error)
+            self.outcomes.fail(error)
 
     def _state(self) -> bytes:
         try:
@@ -282,9 +216,7 @@ class Executor:
     def _execute(self, ordered: float, actions: Sequence[Action]) -> None:
         replies = [a for a in actions if isinstance(a, Reply)]
         for save in (a for a in actions if isinstance(a, Save) and a.asks):
-            self._asking = save.step
-            self._asks_last = save.last
-            self._asked = set()
+            self.outcomes.request_states(save)
         for action in actions:
             match action:
                 case Save():
@@ -295,7 +227,7 @@ class Executor:
                     # A worker that is held back gets its reply later.
                     immediate = {r.worker: r for r in replies if r.version == action.version}
                     self._apply(action, immediate, ordered)
-                case Reply() if not self._decided(action.worker, action.incarnation, action.step):
+                case Reply() if not self.outcomes.is_decided(action.worker, action.incarnation, action.step):
                     skipped, ignored, touched = self._held.pop(action.worker, (False, False, frozenset[int]()))
                     self._send_current(action.worker, _outcome(action, skipped, ignored), touched=touched)
                 case Admit():
@@ -311,13 +243,12 @@ class Executor:
                     self._send_current(action.worker, joined, joined=True)
                     # A replacement that resumes at the lost worker's step is already past the requested state.
                     if not self.rules.reads_parameters:
-                        # The request may have been lost with the previous incarnation.
-                        self._asked.discard(action.worker)
+                        self.outcomes.request_again(action.worker)
                 case Refresh():
                     refreshed = Outcome(action.incarnation, action.step, True, action.version, watched=self._watched)
                     self._send_current(action.worker, refreshed, joined=True)
                     if not self.rules.reads_parameters:  # As for Admit.
-                        self._asked.discard(action.worker)
+                        self.outcomes.request_again(action.worker)
                 case Postpone():
                     self._postpone(action)
                 case Reject():
@@ -536,27 +467,12 @@ class Executor:
                 self.shard.copy_for(worker, index)
             if self.lowest in workers and not self._merging:
                 self._sent.remember(self.lowest, index, self._watched)
-        self._advance(progress)
-
-    def _decided(self, worker: int, incarnation: int, step: int) -> bool:
-        last = self.outcomes.get(worker)
-        return last is not None and (last.incarnation, last.step) == (incarnation, step)
+        self.outcomes.advance(progress)
 
     def _publish(self, worker: int, outcome: Outcome) -> None:
-        if worker not in self._asked:
-            self._asked.add(worker)
-            outcome.save = self._asking
-            outcome.last = self._asks_last
         if self.tables:
             self.tables.hold(worker, outcome.version)
-        with self._news:
-            self.outcomes[worker] = outcome
-            self._news_for[worker].notify_all()
-
-    def _advance(self, progress: ReplyProgress) -> None:
-        with self._news:
-            progress.ready += 1
-            self._news.notify_all()
+        self.outcomes.publish(worker, outcome)
 
 
 def _unreported(worker: int, name: str, pushes: Mapping[int, Push]) -> NotFinite:
@@ -573,9 +489,3 @@ def _outcome(reply: Reply, skipped: bool, ignored: bool) -> Outcome:
     """Build the outcome of a decided push. `skipped` means that a non-finite gradient prevented the update."""
     reason = NONFINITE if skipped else ""
     return Outcome(reply.incarnation, reply.step, not skipped, reply.version, reply.delay, reason, ignored=ignored)
-
-
-def waited_for(names: Sequence[int], seconds: float) -> PeerLost:
-    """Return the error for a wait that timed out."""
-    peers = ", ".join(f"worker-{n}" for n in names) or "another shard"
-    return PeerLost(f"waited {limits.words(seconds)} for {peers}, which sent nothing")

@@ -39,7 +39,7 @@ def write(executor: Executor, group: int, folder: Path) -> None:
     if shard.ordinal == 0:
         (folder / weight_files.signature_file(group)).write_text(json_text.dumps(shard.signature.to_json()))
     if executor.tables:
-        weights.save(executor.tables.tensors(with_state=False), folder / weight_files.tables_file(shard.ordinal, group))
+        executor.tables.save(folder / weight_files.tables_file(shard.ordinal, group), with_state=False)
     weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, group))
 
 

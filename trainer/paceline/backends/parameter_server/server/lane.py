@@ -13,8 +13,9 @@ from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.messages import PushEnd, PushOutcome
 from paceline.backends.parameter_server.parameter_mirror import ParameterMirror
 from paceline.backends.parameter_server.row_codec import Buffer
-from paceline.backends.parameter_server.server.executor import Executor, Outcome
+from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush, Key
+from paceline.backends.parameter_server.server.outcomes import Outcome
 from paceline.backends.parameter_server.server.shard import Push
 from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.model import codec, optimizer_state, optimizers

@@ -8,7 +8,6 @@ import numpy
 
 from paceline.backends.parameter_server.server.bank_shard import Column
 from paceline.backends.parameter_server.server.table_shard import TableShard
-from paceline.checkpoint import weights
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import TABLES_KIND
 from paceline.checkpoint.part_writer import Part
@@ -48,7 +47,7 @@ class PartWithTables:
         return [*self.dense.write(where, ordinal), file]
 
     def _write_tables(self, path: Path) -> None:
-        weights.save(self.tables.tensors(with_state=True), path, is_atomic=False)
+        self.tables.save(path, with_state=True)
         self.is_written.set()
 
 

@@ -10,10 +10,11 @@ from typing import Any
 from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd
 from paceline.backends.parameter_server.row_codec import SECONDS
 from paceline.backends.parameter_server.server import memory_budget, resources
-from paceline.backends.parameter_server.server.executor import Executor, Outcome, waited_for
+from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.backends.parameter_server.server.lane import Lane, Request
 from paceline.backends.parameter_server.server.ordering import Ordering
+from paceline.backends.parameter_server.server.outcomes import Outcome, waited_for
 from paceline.backends.parameter_server.server.row_history import RowHistory
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.backends.parameter_server.server.table_shard import TableShard
@@ -202,7 +203,7 @@ class WorkerConnection:
         limit = time.monotonic() + timeout_here
         needs_all = knobs.waits_for_all or not key[1]
         while True:
-            if outcome := self.executor.outcome(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
+            if outcome := self.executor.outcomes.wait(self.worker, *key, min(PRESENCE_SECONDS, timeout_here)):
                 return outcome
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
@@ -233,7 +234,7 @@ class WorkerConnection:
         for frame in self.lane.answer(outcome, ordering.local_steps(self.group, self.worker, outcome.step + 1)):
             self.channel.send(*frame)
         for bucket in self.lane.buckets:
-            self.executor.ready(outcome, bucket)
+            self.executor.outcomes.wait_for_bucket(outcome, bucket)
             self.channel.send(*self.lane.parameters(request, outcome, bucket))
         self._count()
 
