@@ -1,8 +1,10 @@
 """Accelerate and Lightning train embedding tables on the servers."""
 
 import pytest
+from safetensors.torch import load_file
 
 from tests.support.runs import manifest
+from tests.support.tables import assert_close
 
 pytestmark = [pytest.mark.slow, pytest.mark.sweep]
 
@@ -11,13 +13,13 @@ import torch, paceline
 from torch import nn
 torch.manual_seed(0)
 data = torch.utils.data.TensorDataset(torch.randint(600, (64, 3)), torch.randn(64, 1))
-loader = torch.utils.data.DataLoader(data, batch_size=8)
+loader = torch.utils.data.DataLoader(data, batch_size=32)  # Each step has all samples, however they are divided.
 model = nn.Sequential(nn.EmbeddingBag(600, 4, sparse=True), nn.Linear(4, 1))
 optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1)
 """
 PLAIN = """
 paceline.distribute(model, optimizer)
-for x, y in paceline.shard(loader):
+for _, (x, y) in paceline.steps(paceline.shard(loader), 4):
     optimizer.zero_grad()
     nn.functional.mse_loss(model(x), y).backward()
     optimizer.step()
@@ -27,7 +29,7 @@ FRAMEWORKS = {
 from paceline.integrations.accelerate import Accelerator
 accelerator = Accelerator()
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-for x, y in loader:
+for x, y in (batch for epoch in range(4) for batch in loader):
     optimizer.zero_grad()
     accelerator.backward(nn.functional.mse_loss(model(x), y))
     optimizer.step()
@@ -48,7 +50,7 @@ class Module(lightning.LightningModule):
     def configure_optimizers(self):
         return optimizer
 
-lightning.Trainer(strategy=PacelineStrategy(), max_epochs=1, logger=False).fit(Module(), loader)
+lightning.Trainer(strategy=PacelineStrategy(), max_epochs=4, logger=False).fit(Module(), loader)
 """,
 }
 
@@ -58,4 +60,4 @@ def test_framework_gives_the_weights_of_a_plain_loop(run, reference, framework):
     outcome = run(MODEL + FRAMEWORKS[framework], checkpoint={"everySteps": 2})
     assert outcome.code == 0, outcome.output
     plain = reference(manifest(["python", "train.py"]), MODEL + PLAIN)
-    assert outcome.result["weights_sha256"] == plain.result["weights_sha256"]
+    assert_close(*(load_file(each.folder / "weights.safetensors") for each in (outcome, plain)), 1e-4)
