@@ -73,7 +73,7 @@ class RemoteWeight(torch.Tensor):
 
     @classmethod
     @_disable_dynamo
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         kwargs = kwargs or {}
         for position, declared in enumerate(func._schema.arguments):
             if declared.alias_info is not None and declared.alias_info.is_write:
@@ -123,7 +123,7 @@ class RemoteWeight(torch.Tensor):
     def __setitem__(self, index: Any, value: Any) -> None:
         self.table.refuse_change()
 
-    def __repr__(self, **_: Any) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
         return f"<{self.table.name}, {list(self.shape)} {self.dtype}, on the parameter servers>"
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -157,7 +157,7 @@ class PendingTensor(torch.Tensor):
 
     @classmethod
     @_disable_dynamo
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         kwargs = kwargs or {}
         result = func(*map(_resolved, args), **{name: _resolved(value) for name, value in kwargs.items()})
         if torch.Tag.inplace_view in func.tags:  # For example squeeze_(), which must change this tensor's shape too.
@@ -182,7 +182,7 @@ class PendingTensor(torch.Tensor):
         """Return the memory of the values."""
         return self.resolve().untyped_storage()
 
-    def __repr__(self, **_: Any) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
         return repr(self.resolve())
 
     def __reduce_ex__(self, protocol: Any) -> Any:

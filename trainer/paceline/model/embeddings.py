@@ -60,7 +60,7 @@ def set_std(module: Embedding, std: float) -> None:
 
 def device_of(model: nn.Module) -> torch.device:
     """Return the device of a model whose tables may be on the meta device."""
-    devices = (*(parameter.device for parameter in model.parameters()), torch.get_default_device())
+    devices = (*(tensor.device for tensor in (*model.parameters(), *model.buffers())), torch.get_default_device())
     return next((device for device in devices if device.type != "meta"), torch.device("cpu"))
 
 

@@ -137,7 +137,7 @@ class TableShard:
 
     def save(self, path: Path, with_state: bool) -> None:
         """Write this server's file (model/table_files.py) from the live rows. Raises OSError."""
-        found = {}
+        found: dict[str, torch.Tensor] = {}
         for number, part in enumerate(self.parts):
             own = {name: column.values for name, column in part.columns().items()}
             own[table_files.STEP] = torch.from_numpy(part.steps)
