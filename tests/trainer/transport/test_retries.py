@@ -20,6 +20,7 @@ STEPS = 30
 
 
 @pytest.mark.parametrize("attempt", range(5))
+@pytest.mark.sweep_except("0", "1")
 def test_retried_push_is_never_applied_twice(attempt: int) -> None:
     plain = Served()
     expected = train(plain.address, STEPS)

@@ -126,6 +126,7 @@ def test_only_authorized_peers_open_connections(door: Any, credentials: Path) ->
     assert door.refused == expected
 
 
+@pytest.mark.sweep_except("plain")
 def test_first_frame_must_be_hello(door: Any, credentials: Path) -> None:
     expected = 0
     for stranger in strangers(door.tls):
@@ -138,6 +139,7 @@ def test_first_frame_must_be_hello(door: Any, credentials: Path) -> None:
     assert not door.taken
 
 
+@pytest.mark.sweep_except("plain")
 def test_connection_accepts_only_its_listed_frames(door: Any, credentials: Path) -> None:
     expected = 0
     taken: Counter[FrameKind] = Counter()
