@@ -48,7 +48,9 @@ class Recommender(nn.Module):
 def build(**options):
     with SEEDING:
         torch.manual_seed(3)
-        return Recommender(**options)
+        model = Recommender(**options)
+        embeddings.draw_seeds(model)  # Workers in threads would draw them at the same time.
+        return model
 
 
 def batch(step, rank):

@@ -13,6 +13,11 @@ from torch.nn import functional
 from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_map_only
 
+from paceline_core.errors import UsageError
+
+# A table's gradient bypasses autograd's accumulation, so these would not see it.
+NEED_AUTOGRAD = (torch.autograd.grad, torch.Tensor.register_hook, torch.Tensor.register_post_accumulate_grad_hook)
+
 
 class RemoteTable(Protocol):
     """The operations to which a `RemoteWeight` is redirected. `weight` is the tensor that the script has used."""
@@ -38,7 +43,13 @@ class RemoteTable(Protocol):
     def saved(self) -> torch.Tensor:
         """Return the tensor that takes the weight's place in a pickle or a deep copy."""
 
+    def watched(self, copy: torch.Tensor) -> torch.Tensor:
+        """Return a copy that the script takes for a view, and raise UsageError later if it writes to it."""
+
     def refuse_change(self) -> None:
+        """Raise UsageError."""
+
+    def refuse_autograd(self) -> None:
         """Raise UsageError."""
 
 
@@ -69,7 +80,11 @@ class RemoteWeight(torch.Tensor):
                 return args[1].table.embedding(*args, **kwargs)
             if func is functional.embedding_bag and type(args[1]) is cls:
                 return args[1].table.embedding_bag(*args, **kwargs)
-            return func(*args, **kwargs or {})
+            if func in NEED_AUTOGRAD:
+                tree_map_only(cls, lambda weight: weight.table.refuse_autograd(), (args, kwargs))
+            result = func(*args, **kwargs or {})
+            base = result._base if type(result) is torch.Tensor else None
+            return base.table.watched(result) if isinstance(base, cls) else result
 
     @classmethod
     @_disable_dynamo
@@ -164,7 +179,18 @@ class PendingTensor(torch.Tensor):
             return return_and_correct_aliasing(func, args, kwargs, args[0])
         return result
 
-    # These read a tensor's memory without an operator.
+    # These use a tensor's memory without an operator.
+
+    @property
+    def data(self) -> torch.Tensor:
+        """Return the values."""
+        return self.resolve().data
+
+    @data.setter
+    def data(self, value: torch.Tensor) -> None:
+        if (value.shape, value.dtype, value.device) != (self.shape, self.dtype, self.device):
+            raise UsageError("the .data of a lookup's result must keep its shape, dtype and device; clone() it first")
+        self.resolve = value.detach
 
     def numpy(self, *, force: bool = False) -> Any:
         """Return the values as an array."""
@@ -195,6 +221,11 @@ class PendingTensor(torch.Tensor):
 def is_remote(tensor: torch.Tensor) -> bool:
     """Return True for the weight of a table on the servers."""
     return type(tensor) is RemoteWeight
+
+
+def has_hooks(tensor: torch.Tensor) -> bool:
+    """Return True if the script has registered a hook for a tensor's gradient."""
+    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
 def sparse_parts(gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,6 +1,5 @@
 """Find a model's embedding tables, and generate the initial values of those on the `meta` device."""
 
-import zlib
 from typing import Annotated
 
 import msgspec
@@ -14,6 +13,7 @@ from paceline_core.errors import UsageError
 
 Embedding = nn.Embedding | nn.EmbeddingBag
 STD = "paceline_std"  # The attribute in which paceline.init_table() leaves its argument.
+SEED = "paceline_seed"
 SEEDS = 1 << 32  # torch's CPU generator uses this many.
 
 
@@ -40,10 +40,16 @@ def sparse_embeddings(model: nn.Module) -> dict[str, Embedding]:
     }
 
 
-def seeded(name: str, module: Embedding) -> SeededTable:
-    """Return the initial values of a table on the meta device. They follow torch.manual_seed."""
-    seed = zlib.crc32(f"{torch.initial_seed()} {name}".encode())
-    return SeededTable(seed, getattr(module, STD, 1.0), module.padding_idx)
+def draw_seeds(model: nn.Module) -> None:
+    """Draw a seed from torch's generator for each table on the meta device that has none."""
+    for module in sparse_embeddings(model).values():
+        if type(module.weight) is nn.Parameter and module.weight.is_meta and not hasattr(module, SEED):
+            setattr(module, SEED, int(torch.randint(SEEDS, (), device="cpu")))
+
+
+def seeded(module: Embedding) -> SeededTable:
+    """Return the initial values of a table on the meta device, after `draw_seeds`."""
+    return SeededTable(getattr(module, SEED), getattr(module, STD, 1.0), module.padding_idx)
 
 
 def set_std(module: Embedding, std: float) -> None:
@@ -77,12 +83,13 @@ def replace_weight(name: str, weight: torch.Tensor, new: torch.Tensor) -> None:
 
 def materialize(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Give the tables on the meta device the values that servers would, in a process that trains them itself."""
+    draw_seeds(model)
     for name, module in sparse_embeddings(model).items():
         weight = module.weight
         if type(weight) is not nn.Parameter:  # FSDP2 has sharded it.
             continue
         if weight.is_meta:
-            values = _generate(seeded(name, module), weight).to(device_of(model))
+            values = _generate(seeded(module), weight).to(device_of(model))
             replace_weight(name, weight, nn.Parameter(values, weight.requires_grad))
         state = optimizer.state.get(weight, {})
         if "sum" in state and state["sum"].is_meta:  # Adagrad creates its state in its constructor.

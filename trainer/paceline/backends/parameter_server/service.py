@@ -3,6 +3,7 @@
 import logging
 import math
 import threading
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from paceline.backends.parameter_server.server import final_weights
 from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints
 from paceline.backends.parameter_server.server.executor import Executor, UpdateRules
 from paceline.backends.parameter_server.server.followers import FollowerConnections
-from paceline.backends.parameter_server.server.gradient_norm import NORM, Key, Norms
+from paceline.backends.parameter_server.server.gradient_norm import NORM, SAVED, Key, Norms
 from paceline.backends.parameter_server.server.leader_connection import GONE_SECONDS, LeaderConnection
 from paceline.backends.parameter_server.server.merging import Merging
 from paceline.backends.parameter_server.server.ordering import Ordering
@@ -36,6 +37,7 @@ from paceline.telemetry import metrics
 from paceline.telemetry.process_trace import Update
 from paceline_core.errors import NotFinite, PacelineError, PeerLost, PlaceTaken, UsageError
 from paceline_core.events import (
+    Save,
     Wanted,
 )
 from paceline_core.launch import Launch
@@ -168,22 +170,32 @@ class ParameterService(ServerShell):
             replicate=self.replication.replicate(group) if self.replication else None,
             merging=Merging(shard, local, partial(self.metrics.set, metrics.OUTER_GAIN)) if local else None,
         )
-        executor = Executor(
-            shard, rules, observe=self._applied, save=partial(self.checkpoints.write_part, group), tables=tables
-        )
+        executor = Executor(shard, rules, observe=self._applied, save=partial(self._save, group), tables=tables)
         executors = (*self.executors.values(), executor)
         dense = sum(bucket.nbytes for each in executors for bucket in each.shard.buckets)
         self.metrics.set(metrics.PARAMETER_BYTES, dense + sum(each.tables.nbytes for each in executors if each.tables))
         self.checkpoints.prepare(executor, group)
         return executor
 
+    def _save(self, group: int, executor: Executor, save: Save) -> None:
+        """Save an optimizer group's part. With tables, wait for all servers, so that none times out for another."""
+        self.checkpoints.write_part(group, executor, save)
+        if executor.tables:
+            key = (group, save.step, SAVED)
+            with suppress(PeerLost):  # The training is ending, which `_poll` handles.
+                self._add_part(key, 0.0)
+            self.norms.wait(key, lambda: self.plane.finished)
+
     def _sum(self, key: Key, part: float) -> float:
         """Return the sum of a value over all shards. Raises PeerLost, or Interrupted if a server is lost."""
+        self._add_part(key, part)
+        return self.norms.total(key)
+
+    def _add_part(self, key: Key, part: float) -> None:
         if self.leader:
             self.leader.send_norm(key, part)
         else:
             self.followers.add_norm(0, key, part)
-        return self.norms.total(key)
 
     def _applied(self, update: Update) -> None:
         self.metrics.observe(metrics.APPLY, update.end - update.begin)

@@ -8,8 +8,9 @@ import torch
 from safetensors.torch import load_file
 
 from paceline.backends.parameter_server.server import memory_budget, table_checkpoints, worker_connections
+from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint import weights
+from paceline.checkpoint import part_writer, weights
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.model import table_files
@@ -19,7 +20,7 @@ from paceline.transport.frames import FrameKind
 from paceline_core.errors import ModelMismatch
 from paceline_core.launch import Role
 from tests.support.inprocess import launch
-from tests.support.runs import damage, manifest
+from tests.support.runs import damage, eventually, manifest
 from tests.support.tables import assert_close, distributed, one_process, train
 from tests.support.together import saved, together
 from tests.support.trainer.restarts import KEPT, ended, killed_when, started
@@ -77,33 +78,55 @@ def test_verification_covers_the_tables(tmp_path):
     assert "ps-0.1.tables.safetensors: is corrupt" in problem
 
 
-def test_updates_wait_for_a_slow_save_without_a_timeout(tmp_path, monkeypatch):
-    was_told_to_wait = threading.Event()
+@pytest.mark.parametrize("asks_for_state", [False, True])
+def test_all_servers_keep_their_workers_waiting_during_a_slow_save(tmp_path, monkeypatch, asks_for_state):
+    keepalives = set()
     reply = Channel.reply
-    write = table_checkpoints.PartWithTables._write_tables
+    save = TableShard.save
 
     def record(channel, kind, message=None):
         if kind is FrameKind.WAITING:
-            was_told_to_wait.set()
+            keepalives.add(channel)
         reply(channel, kind, message)
 
-    def write_late(part, path):
-        assert was_told_to_wait.wait(60)
-        write(part, path)
+    def save_late(tables, path, with_state):
+        if with_state and tables.ordinal == 0:
+            eventually(lambda: len(keepalives) == 2)
+        save(tables, path, with_state)
+
+    def script(worker):
+        model, optimizers = distributed(worker, "SGD")
+        train(model, optimizers, [0], range(3))
+        if asks_for_state:
+            assert len(optimizers[0].state_dict()["state"]) == 3
+        train(model, optimizers, [0], range(3, 5))
 
     monkeypatch.setattr(worker_connections, "PRESENCE_SECONDS", 0.05)
     monkeypatch.setattr(Channel, "reply", record)
-    monkeypatch.setattr(table_checkpoints.PartWithTables, "_write_tables", write_late)
-    together(training(range(5)), tmp_path, workers=1, checkpoint=EVERY_SIXTH)
-    weights.export(Restored(Folder(tmp_path / SAVED)), tmp_path / "model.safetensors")
-    assert_close(load_file(tmp_path / "model.safetensors"), one_process("SparseAdam", 1, steps=3, device="meta"))
+    monkeypatch.setattr(TableShard, "save", save_late)
+    together(script, tmp_path, workers=1, shards=2, strategy="Asynchronous", checkpoint={"everySteps": 3})
+    weights.export(Restored(Folder(tmp_path / "checkpoints/step-000000003")), tmp_path / "model.safetensors")
+    assert_close(load_file(tmp_path / "model.safetensors"), one_process("SGD", 1, steps=3))
+
+
+def test_updates_do_not_wait_for_the_dense_files(tmp_path, monkeypatch):
+    has_trained = threading.Event()
+    write = part_writer.write_part
+
+    def script(worker):
+        training(range(5))(worker)
+        has_trained.set()
+
+    monkeypatch.setattr(part_writer, "write_part", lambda *arguments: has_trained.wait(60) and write(*arguments))
+    together(script, tmp_path, workers=1, checkpoint=EVERY_SIXTH)
+    assert Folder(tmp_path / SAVED).manifest().step == 6
 
 
 def test_failed_save_does_not_stop_the_training(tmp_path, monkeypatch, caplog):
     def fail(*_):
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(table_checkpoints.PartWithTables, "_write_tables", fail)
+    monkeypatch.setattr(table_checkpoints.TableWriter, "_fill", fail)
     together(training(range(5)), tmp_path, workers=1, checkpoint=EVERY_SIXTH)
     assert "the training continues: ps-0: the disk is full" in caplog.text
     assert_close(saved(tmp_path), one_process("SparseAdam", 1, device="meta"))

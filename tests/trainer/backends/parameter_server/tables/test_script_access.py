@@ -79,7 +79,22 @@ def test_reads_give_the_values_of_a_local_table(distribute):
         assert read(table).tolist() == read(new_table()).tolist(), name
 
 
+def with_new_data(table):
+    rows = table(IDS)
+    rows.data = rows.data * 2
+    return rows.square()
+
+
+def completed_by_an_evaluation(table):
+    rows = table(IDS)
+    with torch.inference_mode():
+        table(IDS).sum()
+    return rows[0].square()
+
+
 USES = {
+    "new data": with_new_data,
+    "completed by an evaluation": completed_by_an_evaluation,
     "in place": lambda table: table(IDS).add_(1).square(),
     "in place in a view": lambda table: table(IDS)[0].mul_(3).square(),
     "new shape in place": lambda table: table(IDS[:1]).squeeze_(0).t() @ torch.ones(2),
@@ -136,6 +151,10 @@ REFUSED_USES = [
     (lambda table, _: table.weight.data.mul_(2), "only its optimizer changes it"),
     (lambda table, _: table.weight.data.__setitem__(0, 0), "only its optimizer changes it"),
     (step_after(lambda table, _: table.weight.data[0].zero_()), "only its optimizer changes it"),
+    (step_after(lambda table, _: table.weight.data[3, 0].zero_()), "only its optimizer changes it"),
+    (step_after(lambda table, _: table.weight.data.view(-1).clamp_(0, 1)), "only its optimizer changes it"),
+    (lambda table, _: table.weight.register_hook(print), "gradient hooks and torch.autograd.grad do not reach it"),
+    (lambda table, _: torch.autograd.grad(table(IDS).sum(), [table.weight]), "do not reach it"),
     (step_after(lambda table, _: table.weight.detach().zero_()), "only its optimizer changes it"),
     (step_after(lambda _, optimizer: optimizer.load_state_dict(LOADED)), "the optimizer has a state for weight"),
 ]
@@ -160,7 +179,14 @@ def with_dense():
     return nn.Sequential(new_table(), nn.Linear(4, 1))
 
 
+def with_hook():
+    table = new_table()
+    table.weight.register_hook(torch.zeros_like)
+    return table
+
+
 REFUSED_MODELS = [
+    (with_hook, torch.optim.SGD, "register the hook on the result of the lookup"),
     (tied, torch.optim.SGD, r"0\.weight is tied to 1\.weight.*remove sparse=True"),
     (new_table, torch.optim.AdamW, "which AdamW cannot apply; give it an optimizer of its own"),
     (new_table, lambda weights: torch.optim.SGD(weights, momentum=0.9), "parameter group with momentum=0"),

@@ -70,6 +70,13 @@ def test_initial_values_follow_the_seed_and_the_standard_deviation():
     assert not torch.equal(values(2)[1], usual)
 
 
+def test_tables_of_two_models_get_different_values():
+    towers = [nn.Embedding(10, 2, sparse=True, device="meta") for _ in range(2)]
+    for tower in towers:
+        paceline.distribute(tower, torch.optim.SGD(tower.parameters()))
+    assert not torch.equal(towers[0].weight, towers[1].weight)
+
+
 def test_bfloat16_tables_train(tmp_path):
     together(training("SGD", dtype=torch.bfloat16), tmp_path, shards=2)
     assert_close(saved(tmp_path), one_process("SGD", 2, dtype=torch.bfloat16), 0.05)

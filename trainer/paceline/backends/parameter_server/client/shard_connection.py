@@ -40,7 +40,6 @@ T = TypeVar("T")
 BLAME_SECONDS = 1.0  # After one connection fails, how long another may take to learn the cause.
 MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
 DIRECT_BYTES = 64 << 10  # Smaller slices cost less to copy than to receive one by one.
-ANSWERS = FrameKind.APPLIED, FrameKind.REJECTED, FrameKind.WAITING  # WAITING is a keepalive.
 
 
 @dataclass(frozen=True)
@@ -263,8 +262,7 @@ class ShardConnection:
         sent = time.perf_counter()
         if commit.header.kind is FrameKind.ASK_STATE or (commit.payload and commit.payload.final):
             return self._short_answer(channel, commit, sent)
-        while (header := channel.expect(*ANSWERS)).kind is FrameKind.WAITING:
-            channel.json(header)
+        header = _expect(channel, FrameKind.APPLIED, FrameKind.REJECTED)
         begun = time.perf_counter()
         outcome = channel.message(header, PushOutcome)
         untrained = self._untrained(channel) if self.carries_untrained else None
@@ -297,7 +295,7 @@ class ShardConnection:
         return untrained_codec.decode(self._payload(channel, FrameKind.STATICS, untrained_codec.limit(infos)), infos)
 
     def _payload(self, channel: Channel, kind: FrameKind, most: int) -> bytearray:
-        header = channel.expect(kind)
+        header = _expect(channel, kind)
         header.check_size(most)
         data = bytearray(header.nbytes)
         channel.into(header, memoryview(data))
@@ -321,6 +319,13 @@ class ShardConnection:
         if self._channel:
             self._channel.close()
         self._channel = None
+
+
+def _expect(channel: Channel, *kinds: FrameKind) -> Header:
+    """Receive a header of one of these kinds, after any number of keepalives."""
+    while (header := channel.expect(*kinds, FrameKind.WAITING)).kind is FrameKind.WAITING:
+        channel.json(header)
+    return header
 
 
 def _wait_for(transfers: Sequence[Any]) -> None:

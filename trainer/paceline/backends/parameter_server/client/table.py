@@ -18,6 +18,7 @@ from paceline.model.table_layout import Ids
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
+Indices = list | torch.Tensor | numpy.ndarray  # With one of these, indexing copies.
 CHANGED = (
     "{name} is on the parameter servers, where only its optimizer changes it; initialize, load and convert it before "
     "paceline.distribute(), and resume with spec.checkpoint"
@@ -29,6 +30,10 @@ USED_WHOLE = (
 NEVER_WHOLE = (
     "{name} was created on the meta device, so no worker holds all of it; read some rows with weight[ids], or the "
     "whole table from the run's weights.safetensors"
+)
+NO_AUTOGRAD = (
+    "{name} is on the parameter servers, where gradient hooks and torch.autograd.grad do not reach it; read or change "
+    "its .grad after backward(), or register the hook on the result of the lookup"
 )
 NOT_SAVED = (
     "%s was created on the meta device, so the script's own copies and files lack its rows; they are in the run's "
@@ -75,7 +80,7 @@ class Table:
         self._on_gradient = on_gradient
         self.weight: torch.Tensor = module.weight
         self.rows, self._width = self.weight.shape
-        self.seeded = embeddings.seeded(name, module) if self.weight.is_meta else None
+        self.seeded = embeddings.seeded(module) if self.weight.is_meta else None
         self._device = device if self.seeded else self.weight.device
         swapped = RemoteWeight(self, self.weight, self._device, is_parameter=True)
         embeddings.replace_weight(name, self.weight, swapped)
@@ -109,21 +114,21 @@ class Table:
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
         """Pull only the rows that an index needs, if it starts with ids, a number or a slice."""
         first, *rest = index if isinstance(index, tuple) and index else (index,)
-        is_view = isinstance(first, slice | int | numpy.integer)
         if isinstance(first, slice):
             ids = torch.from_numpy(numpy.arange(*first.indices(self.rows)))
-        elif is_view or isinstance(first, list | torch.Tensor | numpy.ndarray):
+        elif isinstance(first, int | numpy.integer | Indices):
             ids = torch.as_tensor(first, device="cpu")
         else:
             ids = None
         if ids is None or ids.dtype is torch.bool or not all(isinstance(each, slice) for each in rest):
-            return self.whole(weight.requires_grad and torch.is_grad_enabled())[index]
-        rows = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
-        return self._watched(rows) if is_view else rows
+            values = self.whole(weight.requires_grad and torch.is_grad_enabled())[index]
+        else:
+            values = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
+        return values if any(isinstance(each, Indices) for each in (first, *rest)) else self.watched(values)
 
     def detached(self) -> torch.Tensor:
         """Return a copy of the table, or a reference to one that no worker may hold."""
-        return self.weight.data if self.seeded else self._watched(self.whole())
+        return self.weight.data if self.seeded else self.watched(self.whole())
 
     def whole(self, needs_gradient: bool = False) -> torch.Tensor:
         """Return a copy of all rows."""
@@ -144,6 +149,16 @@ class Table:
             self._has_warned = True
             script_warnings.warn(NOT_SAVED, self.name)
         return torch.empty(self.weight.shape, dtype=self.weight.dtype, device="meta")
+
+    def watched(self, copy: torch.Tensor) -> torch.Tensor:
+        """Return a copy that the script takes for a view. `check_unchanged` notices if it writes to it."""
+        self.check_unchanged(in_place_only=True)
+        self._copy = copy, versions([copy])
+        return copy
+
+    def refuse_autograd(self) -> None:
+        """Raise UsageError."""
+        raise UsageError(NO_AUTOGRAD.format(name=self.name))
 
     def refuse_change(self) -> None:
         """Raise UsageError."""
@@ -199,11 +214,6 @@ class Table:
     def _add_gradient(self, ids: Ids, values: torch.Tensor) -> None:
         self._new_gradients.append((ids, Readback(values)))
         self._on_gradient(values)
-
-    def _watched(self, copy: torch.Tensor) -> torch.Tensor:
-        self.check_unchanged(in_place_only=True)
-        self._copy = copy, versions([copy])
-        return copy
 
 
 def check_options(name: str, options: dict[str, Any]) -> None:

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 import torch
 
-from paceline._torch.remote_tensors import is_remote
+from paceline._torch.remote_tensors import has_hooks, is_remote
 from paceline._torch.tensors import uncompiled
-from paceline.backends.parameter_server.client.table import check_options
+from paceline.backends.parameter_server.client.table import NO_AUTOGRAD, check_options
 from paceline.backends.parameter_server.client.table_group import LOADED_STATE
 from paceline.model import embeddings, optimizers, row_updates
 from paceline.model.description import trained_parameters
@@ -25,11 +25,14 @@ def find_tables(model: torch.nn.Module, optimizer: torch.optim.Optimizer, spec: 
 
     A sparse embedding that is frozen and in no optimizer stays on the workers, like any frozen parameter.
     """
+    embeddings.draw_seeds(model)
     trained = set(trained_parameters(optimizer))
     tables = {}
     for name, module in embeddings.sparse_embeddings(model).items():
         if module.weight.requires_grad or module.weight in trained or is_remote(module.weight):
             check_options(name, vars(module))
+            if has_hooks(module.weight):
+                raise UsageError(NO_AUTOGRAD.format(name=name))
             tables[name] = module
         elif module.weight.is_meta:
             raise UsageError(f"{name} is frozen and on the meta device, so it has no values; create it on the CPU")

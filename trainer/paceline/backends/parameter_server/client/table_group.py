@@ -5,7 +5,7 @@ a model that looks up all its tables before it combines them makes one request p
 """
 
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -23,8 +23,9 @@ from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline_core.errors import UsageError
 
 MAX_PENDING_VALUES = 16 << 20  # Lookups with more elements than this in their rows are completed without waiting.
+MAX_PREFETCHES = 32  # For one step. An evaluation that shares the training's code makes no steps.
 LOADED_STATE = (
-    "the optimizer has a state for {name}, which the servers cannot take over; create the optimizer anew, and resume "
+    "the optimizer has a state for {name}, which the servers cannot take over; create a new optimizer, and resume "
     "with spec.checkpoint"
 )
 
@@ -52,6 +53,7 @@ class PendingLookups:
         self._pending[group].append(lookup)
         self._values += values
 
+    @torch.inference_mode(mode=False)  # An evaluation may complete the lookups of a training step.
     def fetch(self) -> None:
         """Pull the rows of all pending lookups, and complete them. Raises PeerLost."""
         if not self._pending:
@@ -107,7 +109,7 @@ class TableGroup:
         self.oldest_version = 0  # Of the rows that this step's gradients come from.
         self.server_seconds = 0.0  # The time that the slowest servers have spent on this step's pulls.
         self._prefetched: list[Pull] = []  # For this step.
-        self._prefetching: list[Pull] = []  # For the next step.
+        self._prefetching = deque[Pull](maxlen=MAX_PREFETCHES)  # For the next step.
 
     # Joining.
 
@@ -194,8 +196,8 @@ class TableGroup:
         """Start the next step. After a rejection it gets fresh rows, or it might be too stale as well."""
         self._version = self.oldest_version = version
         self.server_seconds = 0.0
-        self._prefetched = self._prefetching if keeps_prefetched else []
-        self._prefetching = []
+        self._prefetched = list(self._prefetching) if keeps_prefetched else []
+        self._prefetching.clear()
 
     def _find_prefetched(self, lookup: Lookup, bank: int) -> Found | None:
         for pull in self._prefetched:

@@ -13,7 +13,7 @@ from paceline.model.embeddings import SeededTable
 from paceline.model.row_updates import RowOptimizer
 from paceline.model.table_layout import STRIPE, Bank, Ids
 
-# Rows are updated in batches whose temporary tensors stay in the CPU's cache, and which malloc does not map anew.
+# Rows are updated in batches whose temporary tensors stay in the CPU's cache, and are too small for malloc to map.
 BATCH_BYTES = 192 << 10
 Records = NDArray[numpy.void]  # Rows as opaque elements, which NumPy gathers and scatters with one copy each.
 

@@ -7,7 +7,7 @@ from functools import partial
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
-from paceline.backends.parameter_server.server.table_checkpoints import PartWithTables
+from paceline.backends.parameter_server.server.table_checkpoints import PartWithTables, TableWriter
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.checkpoint import part_writer, weights
 from paceline.checkpoint.part_report import PartReport
@@ -62,8 +62,9 @@ class ShardCheckpoints(CheckpointController):
             lacks_server=lacks_server,
         )
         self._writer: PartWriter | None = None
-        if spec.checkpoint is not None and (root := lookup.root(launch)) is not None:
-            self._writer = PartWriter(launch.ordinal, root, report_part or partial(self.add_part, 0))
+        self._root = None if spec.checkpoint is None else lookup.root(launch)
+        if self._root is not None:
+            self._writer = PartWriter(launch.ordinal, self._root, report_part or partial(self.add_part, 0))
 
     def version(self, group: int) -> int:
         """Return an optimizer group's starting version."""
@@ -107,15 +108,15 @@ class ShardCheckpoints(CheckpointController):
 
     def write_part(self, group: int, executor: Executor, save: Save) -> None:
         """Copy an optimizer group's part and queue it for writing. The executor thread waits only for its tables."""
-        if self._writer is None:
+        if self._writer is None or self._root is None:
             return
         part = part_writer.attempt(lambda: copied(executor.shard, executor.untrained, executor.version, group, save))
         if executor.tables is None or isinstance(part, str):
             self._writer.write(save.step, part)
             return
-        with_tables = PartWithTables(part.step, part.pair, part.pairs, part.version, part, executor.tables)
-        self._writer.write(save.step, with_tables)
-        with_tables.is_written.wait()
+        tables = TableWriter(executor.tables, lookup.of_step(self._root, save.step), group)
+        self._writer.write(save.step, PartWithTables(part.step, part.pair, part.pairs, part.version, part, tables.file))
+        tables.is_read.wait()
 
     def close(self) -> None:
         """Finish the writes in progress."""

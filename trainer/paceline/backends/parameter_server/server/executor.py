@@ -68,7 +68,7 @@ class Executor:
     ) -> None:
         self.shard = shard
         self.tables = tables
-        self.is_saving = False  # Updates wait until the tables are written.
+        self.is_saving = False  # Updates wait until all servers have written their tables.
         self.rules = rules
         self._save = save
         self._merging = rules.merging
@@ -137,15 +137,18 @@ class Executor:
 
         self._orders.put(free)
 
-    def optimizer_state(self, timeout: float) -> bytes:
-        """Return the optimizer state after all queued actions have run. Raises TimeoutError."""
-        return self.ask(self._state, timeout)
+    def optimizer_state(self) -> Future[bytes]:
+        """Request the optimizer state as it is after all queued actions."""
+        return self._submit(self._state)
 
     def ask(self, function: Callable[[], T], timeout: float) -> T:
         """Call `function` on the executor thread after all queued actions, and return its result.
 
         Raises TimeoutError.
         """
+        return self._submit(function).result(timeout)
+
+    def _submit(self, function: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()
 
         def answer() -> None:
@@ -155,7 +158,7 @@ class Executor:
                 future.set_exception(error)
 
         self._orders.put(answer)
-        return future.result(timeout)
+        return future
 
     def halt(self) -> None:
         """Stop executing actions. Calls queued by `ask` still run."""
@@ -220,7 +223,7 @@ class Executor:
         for action in actions:
             match action:
                 case Save():
-                    self.is_saving = True
+                    self.is_saving = self.tables is not None
                     self._save(self, action)
                     self.is_saving = False
                 case Apply():

@@ -1,10 +1,11 @@
 """Compute the norm of a sharded gradient: each shard sends its part to shard 0, which broadcasts the sum.
 
 The same mechanism is the barrier before a replicated update (REPLICATED): a sum of zeros, which is known once every
-shard has sent the update to the next one.
+shard has sent the update to the next one. Another such barrier ends the pause in which tables are saved (SAVED).
 """
 
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from paceline.backends.parameter_server.messages import SquaredNorm
@@ -16,6 +17,8 @@ from paceline_core.errors import PeerLost, ProtocolError
 # The kinds of sum.
 NORM = "norm"
 REPLICATED = "replicated"
+SAVED = "saved"
+POLL_SECONDS = 0.5
 Key = tuple[int, int, str]  # Optimizer group, resulting version and kind of sum.
 
 
@@ -63,6 +66,12 @@ class Norms:
             if key not in self._sums and self._end is not None:
                 raise self._end
             return self._sums.pop(key)
+
+    def wait(self, key: Key, is_over: Callable[[], bool]) -> None:
+        """Wait without a timeout for a sum, or until `is_over` returns True."""
+        with self._news:
+            while self._sums.pop(key, None) is None and not is_over():
+                self._news.wait(POLL_SECONDS)
 
 
 def norm_to_wire(key: Key, squares: float) -> SquaredNorm:

@@ -28,6 +28,8 @@ from paceline_core.events import Joined, Pushed
 from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
+MAX_EXCESS = 16  # A buffer that is this many times too large is freed.
+
 
 class Sink(NamedTuple):
     """The memory that receives a payload, and the function to call once it has."""
@@ -54,14 +56,14 @@ class Request(NamedTuple):
 
 
 class ReusedBuffer:
-    """Memory that grows to the largest size requested. A new allocation would cost a page fault for each page."""
+    """Memory for requests of similar sizes. A new allocation would cost a page fault for each page."""
 
     def __init__(self) -> None:
         self._memory = numpy.empty(0, numpy.uint8)
 
     def sized(self, nbytes: int) -> Buffer:
         """Return the first `nbytes`, with any content."""
-        if nbytes > len(self._memory):
+        if not len(self._memory) // MAX_EXCESS <= nbytes <= len(self._memory):
             self._memory = numpy.empty(nbytes + nbytes // 8, numpy.uint8)
         return self._memory[:nbytes]
 

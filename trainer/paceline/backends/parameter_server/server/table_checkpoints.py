@@ -1,7 +1,8 @@
 """Save and restore a server's embedding tables without a second copy in memory."""
 
 import threading
-from dataclasses import dataclass, field
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy
@@ -20,35 +21,46 @@ from paceline_core import finiteness
 from paceline_core.errors import CheckpointDamaged
 
 
+class TableWriter:
+    """The write of one server's live tables, in a thread of its own so that it waits for no other part's upload."""
+
+    def __init__(self, tables: TableShard, where: CheckpointLocation, group: int) -> None:
+        self._tables = tables
+        self._where = where
+        self._name = f"ps-{tables.ordinal}.{group}.{TABLES_KIND}.safetensors"
+        self.is_read = threading.Event()  # No update may run until then. The checksum and the sync or upload follow.
+        pool = ThreadPoolExecutor(1, "checkpoint-tables")
+        self.file = pool.submit(self._write)  # Raises ValueError for non-finite weights, or a storage error.
+        pool.shutdown(wait=False)
+
+    def _write(self) -> StoredFile:
+        try:
+            if (name := self._tables.first_not_finite()) is not None:
+                raise ValueError(finiteness.of_weights(name))
+            self._where.at_once().check_replaceable()  # The training must not wait for a store that is down.
+            return self._where.write(self._name, self._fill)
+        finally:
+            self.is_read.set()
+
+    def _fill(self, path: Path) -> None:
+        self._tables.save(path, with_state=True)
+        self.is_read.set()
+
+
 @dataclass
 class PartWithTables:
-    """A copy of the dense shard, and the live tables, for a PartWriter. No update may run until `is_written` is set.
-
-    The tables are written first. Their checksum, the sync or upload, and the dense files follow in the background.
-    """
+    """A copy of the dense shard for a PartWriter, and the tables' file that is being written."""
 
     step: int
     pair: int
     pairs: int
     version: int
     dense: Part
-    tables: TableShard
-    is_written: threading.Event = field(default_factory=threading.Event)
+    tables: Future[StoredFile]
 
     def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
-        """Write the files. Raises ValueError for non-finite weights, or a storage error."""
-        try:
-            if (name := self.tables.first_not_finite()) is not None:
-                raise ValueError(finiteness.of_weights(name))
-            where.at_once().check_replaceable()  # The training must not wait for a store that is down.
-            file = where.write(f"ps-{ordinal}.{self.pair}.{TABLES_KIND}.safetensors", self._write_tables)
-        finally:
-            self.is_written.set()
-        return [*self.dense.write(where, ordinal), file]
-
-    def _write_tables(self, path: Path) -> None:
-        self.tables.save(path, with_state=True)
-        self.is_written.set()
+        """Wait for the tables, and write the other files."""
+        return [self.tables.result(), *self.dense.write(where, ordinal)]
 
 
 def restore(tables: TableShard, restored: Restored, group: int) -> None:

@@ -4,7 +4,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import TimeoutError as FutureTimeout
+from concurrent.futures import wait
 from typing import Any
 
 from paceline.backends.parameter_server.messages import LaneHello, LaneReady, PushEnd
@@ -171,11 +171,16 @@ class WorkerConnection:
 
     def _send_state(self, header: Header) -> None:
         self.channel.skip(header)
-        try:
-            data = self.executor.optimizer_state(self.connections.launch.step_limit)
-        except FutureTimeout:
-            raise PeerLost("the server timed out while collecting its optimizer state") from None
-        self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(data),))
+        state = self.executor.optimizer_state()
+        timeout = self.connections.launch.step_limit
+        limit = time.monotonic() + timeout
+        while not wait([state], min(PRESENCE_SECONDS, timeout)).done:
+            if self.executor.is_saving:
+                self.channel.reply(FrameKind.WAITING)
+                limit = time.monotonic() + timeout
+            if time.monotonic() > limit:
+                raise PeerLost("the server timed out while collecting its optimizer state")
+        self.channel.send(Header(FrameKind.STATE, self.channel.training), (memoryview(state.result()),))
 
     def _commit(self, header: Header) -> None:
         request = self.lane.commit(header, self.channel.message(header, PushEnd))
@@ -190,7 +195,7 @@ class WorkerConnection:
         """Wait for the outcome of a push or join.
 
         The timeout is suspended while a lost worker's replacement is starting, while other workers keep making local
-        steps, and while this shard saves its tables. If updates do not need all workers, the first timeout drops the
+        steps, and while the servers save their tables. If updates do not need all workers, the first timeout drops the
         silent ones instead of failing. A join always waits for all workers.
 
         Shard 0 limits the wait for a replacement (Membership.not_replaced). If updates need all workers, followers
