@@ -4,7 +4,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
-import os, pathlib, signal, torch
+import os, pathlib, signal, time, torch
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 {setup}
@@ -12,11 +12,14 @@ for step in steps:
     model(torch.ones(1)).sum().backward()
     optimizer.step()
     if step == 3 and os.environ["RANK"] == "1" and not os.path.exists("killed"):
+        while SAVES and not any(pathlib.Path("saved").glob("test/step-*/checkpoint.json")):
+            time.sleep(0.05)  # The kill would abandon the only checkpoint of this short run.
         pathlib.Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 """
 DISTRIBUTED = """
 import paceline
+SAVES = True
 model, optimizer = paceline.distribute(model, optimizer)
 batches = paceline.shard(torch.utils.data.DataLoader(range(12)))
 steps = (step for step, _ in paceline.steps(batches, 6))
@@ -25,6 +28,7 @@ DDP = """
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
 steps = range(6)
+SAVES = False
 """
 
 

@@ -169,7 +169,7 @@ class ShardConnection:
             if problem is not None:
                 raise problem
             _wait_for(self._targets.transfers)
-            answer = self._request(commit.header, partial(self._commit, commit))
+            answer = self._request(commit.header, partial(self._commit, commit=commit))
         except Exception as error:
             self._pushed.clear()
             commit.answer.set_exception(error)  # It is raised in the training thread.
@@ -243,7 +243,7 @@ class ShardConnection:
         for header, pieces in self._pushed.values():
             self._channel.send(header, pieces)
 
-    def _commit(self, commit: Commit, channel: Channel) -> PushAnswer:
+    def _commit(self, channel: Channel, commit: Commit) -> PushAnswer:
         joining = commit.header.kind is FrameKind.JOIN
         if joining and self.launch.ordinal == 0 and not self._initialised:
             for index in self.buckets:
