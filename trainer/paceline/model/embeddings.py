@@ -44,7 +44,7 @@ def draw_seeds(model: nn.Module) -> None:
     """Draw a seed from torch's generator for each table on the meta device that has none."""
     for module in sparse_embeddings(model).values():
         if type(module.weight) is nn.Parameter and module.weight.is_meta and not hasattr(module, SEED):
-            setattr(module, SEED, int(torch.randint(SEEDS, (), device="cpu")))
+            setattr(module, SEED, int(torch.randint(SEEDS, (), dtype=torch.int64, device="cpu")))
 
 
 def seeded(module: Embedding) -> SeededTable:

@@ -116,8 +116,10 @@ class Table:
         first, *rest = index if isinstance(index, tuple) and index else (index,)
         if isinstance(first, slice):
             ids = torch.from_numpy(numpy.arange(*first.indices(self.rows)))
-        elif isinstance(first, int | numpy.integer | Indices):
-            ids = torch.as_tensor(first, device="cpu")
+        elif isinstance(first, torch.Tensor):
+            ids = first.cpu()
+        elif isinstance(first, int | numpy.integer | list | numpy.ndarray):
+            ids = torch.from_numpy(numpy.array(first))
         else:
             ids = None
         if ids is None or ids.dtype is torch.bool or not all(isinstance(each, slice) for each in rest):
