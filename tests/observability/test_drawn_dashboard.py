@@ -86,7 +86,8 @@ def test_non_finite_loss_and_restart_are_annotated(page: Page) -> None:
 def test_only_inapplicable_panels_are_empty(page: Page) -> None:
     rows = [row for row in page.viewer.dashboard.rows if not row.collapsed]
     graphs = [panel for row in rows for panel in row.panels if panel.kind in ("timeseries", "heatmap")]
-    expected = {panel.title for panel in graphs if "Synchronous" not in panel.presence.modes}
+    healthy = [panel for panel in graphs if panel.presence is not Presence.TROUBLE]  # This training has had trouble.
+    expected = {panel.title for panel in healthy if "Synchronous" not in panel.presence.modes}
     assert {panel.title for panel in graphs if not page.curves(panel.title)} == expected
     words = page.html()
     assert Presence.OPERATOR.otherwise not in words
