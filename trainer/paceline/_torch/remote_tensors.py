@@ -138,7 +138,7 @@ class RemoteWeight(torch.Tensor):
     def __setitem__(self, index: Any, value: Any) -> None:
         self.table.refuse_change()
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self) -> str:  # type: ignore[override]
         return f"<{self.table.name}, {list(self.shape)} {self.dtype}, on the parameter servers>"
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -208,7 +208,7 @@ class PendingTensor(torch.Tensor):
         """Return the memory of the values."""
         return self.resolve().untyped_storage()
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self) -> str:  # type: ignore[override]
         return repr(self.resolve())
 
     def __reduce_ex__(self, protocol: Any) -> Any:

@@ -18,7 +18,7 @@ from paceline.model.table_layout import Ids
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
-Indices = list | torch.Tensor | numpy.ndarray  # With one of these, indexing copies.
+COPYING_INDICES = (list, torch.Tensor, numpy.ndarray)  # With any other index, torch returns a view.
 CHANGED = (
     "{name} is on the parameter servers, where only its optimizer changes it; initialize, load and convert it before "
     "paceline.distribute(), and resume with spec.checkpoint"
@@ -126,7 +126,7 @@ class Table:
             values = self.whole(weight.requires_grad and torch.is_grad_enabled())[index]
         else:
             values = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
-        return values if any(isinstance(each, Indices) for each in (first, *rest)) else self.watched(values)
+        return values if any(isinstance(each, COPYING_INDICES) for each in (first, *rest)) else self.watched(values)
 
     def detached(self) -> torch.Tensor:
         """Return a copy of the table, or a reference to one that no worker may hold."""
