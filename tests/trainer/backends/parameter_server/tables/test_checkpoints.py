@@ -56,6 +56,17 @@ def test_resume_on_any_number_of_servers_is_exact(tmp_path, first, monkeypatch, 
     assert_close(saved(tmp_path), saved(first), 0)
 
 
+@pytest.mark.sweep
+def test_tables_resume_from_an_object_store(tmp_path, first, s3_server, monkeypatch):
+    for name, value in s3_server.environment().items():
+        monkeypatch.setenv(name, value)
+    location = f"s3://{s3_server.bucket()}/trainings"
+    settings = EVERY_SIXTH | {"to": location}
+    together(training(range(3)), None, shards=2, checkpoint=settings)
+    together(training(range(3, 5)), tmp_path, shards=3, resume=f"{location}/test/step-000000006", checkpoint=settings)
+    assert_close(saved(tmp_path), saved(first), 0)
+
+
 def test_export_holds_whole_tables_under_their_names(tmp_path, first):
     restored = Restored(Folder(first / SAVED))
     assert restored.manifest.format == checkpoint_manifest.WITH_TABLES
