@@ -57,7 +57,7 @@ class Usage:
 
 @dataclass(frozen=True)
 class Process:
-    """How to start one process. If its name starts with `worker` or `server`, that is its role."""
+    """The command of one process. If its name starts with `worker` or `server`, that is its role."""
 
     name: str
     arguments: Sequence[str]

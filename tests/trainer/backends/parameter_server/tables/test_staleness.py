@@ -1,4 +1,4 @@
-"""Where updates do not wait for all workers, a worker reads the rows of its own version, or prefetches older ones."""
+"""Stale rows, prefetching and replay with strategies that do not wait for all workers."""
 
 import threading
 

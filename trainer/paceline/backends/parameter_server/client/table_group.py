@@ -72,7 +72,7 @@ class PendingLookups:
 
 
 class Found(NamedTuple):
-    """Where the rows of a lookup arrive."""
+    """A lookup, the pull that has its rows, and their positions in that pull."""
 
     lookup: Lookup
     pull: Pull
