@@ -11,15 +11,17 @@ from typing import Any, NamedTuple
 import torch
 
 from paceline._torch.grad_scaler import report_overflow, start_scaling, was_unscaled
-from paceline._torch.optimizer_hooks import ADDED_LATE, RemoteState
+from paceline._torch.optimizer_hooks import ADDED_LATE
 from paceline._torch.tensor_watcher import Changed, TensorWatcher
 from paceline.backends.parameter_server.client.gradient_buckets import GradientBuckets
+from paceline.backends.parameter_server.client.local_optimizer_state import LocalOptimizerState
 from paceline.backends.parameter_server.client.parameter_targets import Targets
+from paceline.backends.parameter_server.client.server_connections import ServerConnections
 from paceline.backends.parameter_server.client.shard_connection import Commit, PushAnswer, ShardConnection, answers
 from paceline.backends.parameter_server.client.table_group import TableGroup
 from paceline.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
 from paceline.backends.parameter_server.messages import PushEnd
-from paceline.model import optimizer_state, optimizers
+from paceline.model import optimizers
 from paceline.model.description import local_parameters, trained_parameters
 from paceline.model.signature import Signature
 from paceline.telemetry import metrics
@@ -28,7 +30,7 @@ from paceline.telemetry.worker.step_metrics import LastStep
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.terminal import script_warnings
 from paceline.transport.frames import FrameKind, Header
-from paceline_core.buckets import Bucket, Slice
+from paceline_core.buckets import Bucket, ShardPlan
 from paceline_core.errors import UsageError
 from paceline_core.finiteness import NONFINITE
 from paceline_core.knobs import Encoding
@@ -119,9 +121,9 @@ class Exchange:
         elif gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
             log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")
         self._targets = Targets(self.parameters)
-        self._connections = self._connect()
+        self._connections = ServerConnections(self._plan, gradients.connections, self._connect)
         if tables:
-            tables.sources = [connection for connection in self._connections if connection.number == 0]
+            tables.sources = self._connections.first_lanes
         self.untrained = UntrainedChanges(group.model, group.signature)
         self.untrained.leave_out(others)
         self.version = 0
@@ -150,9 +152,7 @@ class Exchange:
             self._is_late,
             is_merged=launch.world_size > 1 and launch.spec.knobs.quorum != 1,
         )
-        self._placeholder = RemoteState(dict)
-        if not optimizers.has_state(group.optimizer):
-            group.optimizer.state = self._placeholder
+        self._state = LocalOptimizerState(group.optimizer, self.parameters)
         self._join()
         self._is_watched = is_watched
         self._watcher = TensorWatcher(lambda: self.parameters if is_watched else ())
@@ -189,7 +189,7 @@ class Exchange:
         is_lowest = self._lowest == self.launch.ordinal
         if self.is_restarted_replacement and self._first:
             is_lowest = False
-            if changed.all or self._state_loaded:
+            if changed.all or self._state.is_loaded:
                 absent = self._discard_loaded(absent, changed)
                 changed = Changed([], [])
         self._push_changed(changed)
@@ -202,7 +202,7 @@ class Exchange:
             not_finite=None if scaled.found_inf else not_finite,
             changed=tuple(changed.all),
             certain=tuple(changed.certain),
-            has_state=self._state_loaded,
+            has_state=self._state.is_loaded,
             touched=() if is_lowest else tuple(untrained),
             late=late,
             weight=local.weight,
@@ -265,7 +265,7 @@ class Exchange:
         """Fetch parameters and buffers from the servers, discarding the script's local changes."""
         self._is_early = False
         self.gradients.set_replaying(self.skips_step)
-        self._drop_state()
+        self._state.drop()
         found = self._commit(self._header(FrameKind.JOIN, step=self.number), None, {})
         self._install(found, joining=True)
         self._watcher.compare_whole(found[0].outcome.watched)  # Like the other workers, which have seen these change.
@@ -273,25 +273,13 @@ class Exchange:
 
     def fetch_optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]] | None:
         """Return the servers' optimizer state, or None while the optimizer holds a state that the script loaded."""
-        if self._state_loaded:
+        if self._state.is_loaded:
             return None
-        slices: dict[int, list[tuple[int, dict[str, Any]]]] = {}
-        with_state = [c for c in self._connections if c.carries_state]
-        commits = [(connection, Commit(self._header(FrameKind.ASK_STATE), None)) for connection in with_state]
-        for connection, commit in commits:
-            connection.commit(commit)
-        for answer in answers([commit for _, commit in commits]):
-            for (index, start), state in optimizer_state.unpack(answer.state).items():
-                slices.setdefault(index, []).append((start, state))
-        by_parameter = {self.parameters[index]: parts for index, parts in slices.items()}
-        return {each: optimizer_state.joined(each, parts, each.device) for each, parts in by_parameter.items()}
+        return self._state.unpack(self._connections.fetch_states(self._header(FrameKind.ASK_STATE)))
 
     def loaded_state(self) -> dict[int, dict[str, Any]] | None:
         """Return the optimizer state that the script has loaded since the last step, by parameter, or None."""
-        if not self._state_loaded:
-            return None
-        state = self.group.optimizer.state
-        return {number: state[parameter] for number, parameter in enumerate(self.parameters) if state.get(parameter)}
+        return self._state.loaded()
 
     def has_changed_parameters(self) -> bool:
         """Return True if the script has changed a parameter's values since the last step."""
@@ -300,7 +288,7 @@ class Exchange:
     def leave(self, changed: Changed | None = None) -> None:
         """Send what the script changed after its last step, such as reloading the best weights, and disconnect."""
         if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
-            self._close()
+            self._connections.close()
             return
         for table in self.tables.tables if self.tables else ():
             table.check_unchanged(in_place_only=True)
@@ -318,39 +306,29 @@ class Exchange:
                 settings,
                 changed=tuple(changed.all),
                 certain=tuple(changed.certain),
-                has_state=self._state_loaded,
+                has_state=self._state.is_loaded,
                 final=True,
             )
             self._commit(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained))
-        self._close()
+        self._connections.close()
 
     @property
     def traffic(self) -> tuple[int, int]:
         """Return the payload bytes sent and received since the start or the last reconnect."""
-        return sum(c.bytes_sent for c in self._connections), sum(c.bytes_received for c in self._connections)
+        return self._connections.traffic
 
     def _start_comparison(self, known: Changed | None) -> Callable[[], Changed]:
         return self._watcher.start_comparison() if known is None else lambda: known
 
-    def _close(self) -> None:
-        for connection in self._connections:
-            connection.close()
-
-    def _connect(self) -> list[ShardConnection]:
-        count = self.launch.spec.gradients.connections
-
+    def _connect(self, shard: ShardPlan, lane: int) -> ShardConnection:
         def retried() -> None:
             self._metrics.add(metrics.RETRIES, 1, "reset")
 
         group = self.group
         delay = self._injected_delay
-        return [
-            ShardConnection(
-                self.launch, group.number, group.signature, shard, number, self._targets, retried, delay, self.tables
-            )
-            for shard in self._plan
-            for number in range(count)
-        ]
+        return ShardConnection(
+            self.launch, group.number, group.signature, shard, lane, self._targets, retried, delay, self.tables
+        )
 
     def _join(self) -> None:
         self._targets.load()
@@ -417,19 +395,8 @@ class Exchange:
     def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
         """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
         log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
-        self._drop_state()
+        self._state.drop()
         return list(range(len(self.parameters))) if changed.all else absent
-
-    @property
-    def _state_loaded(self) -> bool:
-        """Return True if the script has loaded an optimizer state. Raises UsageError if it edited the placeholder."""
-        state = self.group.optimizer.state
-        if state is self._placeholder and any(state.values()):  # Reading a defaultdict adds empty entries.
-            raise UsageError(
-                "the script wrote into optimizer.state, which the servers hold; change the result of "
-                "optimizer.state_dict() and pass it to optimizer.load_state_dict()"
-            )
-        return state is not self._placeholder or self._placeholder.cleared
 
     def _warn_of_unsaved_changes(self, changed: Changed) -> None:
         if changed.certain:
@@ -443,8 +410,7 @@ class Exchange:
     def _queue(
         self, kind: FrameKind, shard: int, bucket: int, pieces: list[memoryview], transfers: Sequence[Any]
     ) -> None:
-        count = self.launch.spec.gradients.connections
-        self._connections[shard * count + bucket % count].push(self._header(kind, bucket=bucket), pieces, transfers)
+        self._connections.push(shard, self._header(kind, bucket=bucket), pieces, transfers)
 
     def _commit(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[PushAnswer]:
         return answers(self._send_commits(header, payload, untrained))
@@ -457,26 +423,7 @@ class Exchange:
         rows: Sequence[list[memoryview]] = (),
     ) -> list[Commit]:
         self._targets.refresh()
-        commits = []
-        for connection in self._connections:
-            has_state = connection.carries_state and payload is not None and payload.has_state
-            state = self._state(connection) if has_state else b""
-            commit = Commit(header, payload, untrained if connection.carries_untrained else {}, state)
-            if rows and connection.number == 0:
-                commit.rows = rows[connection.shard.ordinal]
-            commits.append(commit)
-            connection.commit(commit)
-        return commits
-
-    def _state(self, connection: ShardConnection) -> bytes:
-        """Return one shard's part of the optimizer state that the script has loaded."""
-        state = self.group.optimizer.state
-
-        def cut(piece: Slice) -> tuple[Slice, dict[str, Any]]:
-            parameter = self.parameters[piece.parameter]
-            return piece, optimizer_state.cut(parameter, state.get(parameter, {}), piece)
-
-        return optimizer_state.pack(cut(piece) for bucket in connection.shard.buckets for piece in bucket.slices)
+        return self._connections.commit(header, payload, untrained, self._state.pack, rows)
 
     def _charge(self, started: float, found: Sequence[PushAnswer]) -> None:
         """Split the exchange into phases: sending until the last connection has sent, then waiting for all answers."""
@@ -509,12 +456,8 @@ class Exchange:
         self.reached = max(self.reached, found[0].outcome.reached)
         self.local_steps = max(answer.outcome.local for answer in found)
         if not joining:
-            self._drop_state()
+            self._state.drop()
             self._watcher.reset()
-
-    def _drop_state(self) -> None:
-        if self._state_loaded:
-            self._placeholder = self.group.optimizer.state = RemoteState(dict)  # The servers hold it now.
 
     def _header(self, kind: FrameKind, bucket: int = 0, step: int | None = None) -> Header:
         number = self.number + 1 if step is None else step

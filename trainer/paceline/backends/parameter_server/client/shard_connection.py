@@ -95,7 +95,6 @@ class ShardConnection:
         self.number = number
         self.buckets = range(number, len(shard.buckets), launch.spec.gradients.connections)
         self.carries_untrained = shard.ordinal == 0 and number == 0
-        self.carries_state = number == 0
         self._tables = tables if number == 0 else None
         self._group = group
         self._signature = signature
