@@ -16,7 +16,6 @@ import torch
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from benchmarks.shaped_models import PROFILES
-from paceline.model.gradient_heap import keep_freed_memory
 
 BLOCK = 1 << 20
 
@@ -79,6 +78,8 @@ def serve(settings: dict[str, Any]) -> None:
 
 def worker(model: torch.nn.Module, _: Any, settings: dict[str, Any]) -> Callable[[torch.Tensor], None]:
     """Connect, and return the function that makes a step."""
+    from paceline.model.heap import keep_freed_memory  # An older release, as a baseline, lacks this module.
+
     keep_freed_memory()
     connection = socket.socket()
     while connection.connect_ex(_address(settings)):

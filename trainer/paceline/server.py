@@ -10,6 +10,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from paceline.control import status
+from paceline.model import heap
 from paceline.telemetry import failure
 from paceline_core.errors import LaunchError, PacelineError
 from paceline_core.launch import Launch, Role
@@ -17,13 +18,13 @@ from paceline_core.launch import Launch, Role
 if TYPE_CHECKING:
     from paceline.control.server_shell import ServerShell
 
-# From malloc.h.
-M_MMAP_THRESHOLD = -3
-M_ARENA_MAX = -8
-LARGE_BYTES = 256 * 1024
 SIGTERM_EXIT_CODE = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
 SWITCH_SECONDS_PER_WORKER = 0.0005
 MAX_SWITCH_SECONDS = 0.5
+# From linux/prctl.h.
+PR_FUTEX_HASH = 78
+PR_FUTEX_HASH_SET_SLOTS = 1
+FUTEX_SLOTS_PER_WORKER = 8  # Linux's own four for each thread, and a worker has two.
 
 
 def main() -> int:
@@ -73,25 +74,15 @@ def _raise_file_limit() -> None:
 
 
 def _calm_waiting_threads(workers: int) -> None:
-    """Lengthen Python's switch interval with the number of connections.
+    """Keep the cost of waking threads from growing quadratically with the workers.
 
-    Every thread that waits for the GIL wakes once per interval, so a round's wake-ups would grow quadratically.
+    Every thread that waits for the GIL wakes once per switch interval. Recent kernels also size a process's hash table
+    of waiting threads by its CPUs, and search a slot's list in each wake-up. Older ones refuse the request.
     """
     sys.setswitchinterval(max(sys.getswitchinterval(), min(workers * SWITCH_SECONDS_PER_WORKER, MAX_SWITCH_SECONDS)))
-
-
-def _compact_heap() -> None:
-    """Make glibc allocate large tensors with mmap, and use a single arena for everything else.
-
-    An optimizer's temporaries would otherwise fragment the main heap and each thread's, wasting up to half the shard's
-    size. The extra page faults are negligible next to an Adam step (docs/design.md).
-    """
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):
-        return  # Not glibc.
-    mallopt(M_ARENA_MAX, 1)
-    mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
+    if sys.platform == "linux" and workers > (os.cpu_count() or 1):
+        slots = 1 << (FUTEX_SLOTS_PER_WORKER * workers - 1).bit_length()  # It must be a power of two.
+        ctypes.CDLL(None).prctl(PR_FUTEX_HASH, *map(ctypes.c_ulong, (PR_FUTEX_HASH_SET_SLOTS, slots, 0, 0)))
 
 
 def _service(launch: Launch) -> "ServerShell":
@@ -99,7 +90,7 @@ def _service(launch: Launch) -> "ServerShell":
         from paceline.backends.all_reduce.coordinator import Coordinator
 
         return Coordinator(launch)
-    _compact_heap()
+    heap.map_large_blocks()
     gc.disable()  # Imports create no garbage; see startup/sitecustomize.py.
     import torch
 

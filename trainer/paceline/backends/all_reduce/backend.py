@@ -21,7 +21,7 @@ from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
-from paceline.model.gradient_heap import keep_freed_memory
+from paceline.model.heap import keep_freed_memory
 from paceline.recovery.dry_run import DryRun, dry_run
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep

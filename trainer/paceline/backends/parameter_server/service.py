@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 import threading
 from contextlib import suppress
 from functools import partial
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from paceline.backends.parameter_server.replication.emergency_checkpoint import WorkerStates
 from paceline.backends.parameter_server.replication.replication import Replication
-from paceline.backends.parameter_server.server import final_weights
+from paceline.backends.parameter_server.server import final_weights, resources
 from paceline.backends.parameter_server.server.checkpointing import ShardCheckpoints
 from paceline.backends.parameter_server.server.executor import Executor, UpdateRules
 from paceline.backends.parameter_server.server.followers import FollowerConnections
@@ -32,6 +33,7 @@ from paceline.control.server_shell import TICK_SECONDS, ServerShell, for_peers
 from paceline.control.snapshot_store import SnapshotStore
 from paceline.control.termination import Termination
 from paceline.control.worker_loss import Response, lost
+from paceline.model import heap
 from paceline.model.signature import Signature
 from paceline.telemetry import metrics
 from paceline.telemetry.process_trace import Update
@@ -169,6 +171,7 @@ class ParameterService(ServerShell):
             total_norm=lambda version, part: self._sum((group, version, NORM), part),
             replicate=self.replication.replicate(group) if self.replication else None,
             merging=Merging(shard, local, partial(self.metrics.set, metrics.OUTER_GAIN)) if local else None,
+            around_update=partial(heap.reused_temporaries, gradients.bucket_bytes, resources.threads(os.environ)),
         )
         executor = Executor(shard, rules, observe=self._applied, save=partial(self._save, group), tables=tables)
         executors = (*self.executors.values(), executor)

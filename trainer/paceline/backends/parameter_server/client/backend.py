@@ -14,7 +14,7 @@ from paceline.backends.parameter_server.client.table_group import PendingLookups
 from paceline.model import embeddings, optimizers
 from paceline.model.description import refuse_modules, trained_parameters
 from paceline.model.embeddings import Embedding
-from paceline.model.gradient_heap import keep_freed_memory
+from paceline.model.heap import keep_freed_memory
 from paceline.model.row_updates import ROW_OPTIMIZERS
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -45,6 +46,8 @@ class UpdateRules:
     replicate: Callable[["Executor", PreparedUpdate], None] | None = None
     # Set with local steps, where a non-finite push is dropped without skipping the update.
     merging: Merging | None = None
+    # Encloses each update after the first, which allocates the optimizer's state.
+    around_update: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 class Executor:
@@ -94,6 +97,7 @@ class Executor:
         self.is_replicated = False  # The replica held the complete shard before the latest update.
         self.unsound = False  # The shard changed outside an update, so shards may disagree until the next one.
         self._halted = False
+        self._has_updated = False
         self._orders: queue.SimpleQueue[tuple[float, Sequence[Action]] | Callable[[], None] | None]
         self._orders = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
@@ -372,7 +376,9 @@ class Executor:
                 for index in batch:
                     self.shard.step(index, settings, action.factor, 1.0 if scale is None else scale)
 
-        self.shard.pool.run(update, updated)
+        with self.rules.around_update() if self._has_updated else nullcontext():
+            self.shard.pool.run(update, updated)
+        self._has_updated = self._has_updated or not skipped
         return 1.0 if scale is None else scale
 
     def _average(self, batch: range, pushes: dict[int, Push]) -> None:
