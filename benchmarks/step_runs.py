@@ -36,6 +36,7 @@ class System:
     tls: bool = False
     recovers: bool = False
     encoding: str = "Float32"
+    source: str | None = None  # The `trainer` folder of another checkout, to run instead of this one.
 
 
 @dataclass(frozen=True)
@@ -187,7 +188,8 @@ def _commands(system: System, workload: Workload, hosts: Sequence[Host], folder:
 
     variables: list[dict[str, str]] = [{}] * len(hosts)
     if system.library == "paceline":
-        variables = [launch.to_environment() for launch in _launches(system, workload, server, folder)]
+        source = {"PYTHONPATH": system.source} if system.source else {}
+        variables = [launch.to_environment() | source for launch in _launches(system, workload, server, folder)]
         yield Process("server", ["-m", "paceline.server"], variables[0], hosts[0])
     elif system.library != "ddp":
         yield Process("server", arguments(None), {}, hosts[0])

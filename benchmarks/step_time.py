@@ -3,7 +3,9 @@
 import argparse
 import statistics
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from importlib.util import find_spec
+from pathlib import Path
 
 from benchmarks.shaped_models import PROFILES, REAL
 from benchmarks.step_runs import Run, System, Workload, by_turns, started
@@ -21,8 +23,9 @@ OTHERS = {
     "sockets": System("bare"),
     "sockets+AES": System("bare", tls=True),
 }
+SYSTEMS = {"DDP": DDP} | OURS | OTHERS
 HEADER = (
-    "| model | optimizer | workers | system | step, ms | of DDP | range | worker: CPU ms, MiB | server: CPU ms, MiB |\n"
+    "| model | optimizer | workers | system | step, ms | of the baseline | range | worker: CPU ms, MiB | server: CPU ms, MiB |\n"
     "|---|---|---|---|---|---|---|---|---|"
 )
 
@@ -38,19 +41,19 @@ def rows() -> Iterator[str]:
     yield from _compared(Workload(REAL, "AdamW"), list(OURS), turns=3)
 
 
-def _compared(workload: Workload, names: Sequence[str], turns: int) -> Iterator[str]:
+def _compared(workload: Workload, names: Sequence[str], turns: int, base: System = DDP) -> Iterator[str]:
     steps = 2 if workload.model == "GPT-2" else 4
     cell = f"| {workload.model} | {workload.optimizer} | {workload.workers}"
-    with started(DDP, workload) as baseline:
+    with started(base, workload) as baseline:
         for name in names:
             if name == "torchft" and find_spec(name) is None:
                 yield f"{cell} | torchft is not installed | | | | | |"
                 continue
-            with started((OURS | OTHERS)[name], workload) as run:
+            with started(SYSTEMS[name], workload) as run:
                 seconds, ratios = by_turns(run, baseline, turns, steps)
                 spread = f"{statistics.median(ratios):.2f} | {min(ratios):.2f} to {max(ratios):.2f}"
                 yield f"{cell} | {name} | {1e3 * seconds:.0f} | {spread} | {_usage(run)} |"
-        yield f"{cell} | DDP | {1e3 * baseline.turn(steps):.0f} | 1 | | {_usage(baseline)} |"
+        yield f"{cell} | baseline: {base.library} | {1e3 * baseline.turn(steps):.0f} | 1 | | {_usage(baseline)} |"
 
 
 def _usage(run: Run) -> str:
@@ -66,9 +69,17 @@ def main() -> None:
     parser.add_argument("--optimizer", choices=["SGD", "AdamW"], default="SGD")
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--baseline", choices=SYSTEMS, default="DDP")
+    parser.add_argument("--baseline-checkout", type=Path, help="another checkout, whose Paceline runs the baseline")
     asked = parser.parse_args()
+    baseline = SYSTEMS[asked.baseline]
+    if asked.baseline_checkout:
+        source = asked.baseline_checkout.resolve() / "trainer"
+        if not (source / "paceline").is_dir():
+            parser.error(f"{source} has no paceline package; pass the root of a checkout")
+        baseline = replace(baseline, source=str(source))
     print(HEADER)
-    for row in _compared(Workload(asked.model, asked.optimizer, asked.workers), asked.systems, asked.turns):
+    for row in _compared(Workload(asked.model, asked.optimizer, asked.workers), asked.systems, asked.turns, baseline):
         print(row, flush=True)
 
 
