@@ -115,7 +115,7 @@ class Trainee:
         self.session.control._thread.join()  # In the middle of a turn, it would reconnect.
         for channel in (
             self.session.control._connection._channel,
-            *(connection._channel for connection in self.session.exchanges[0]._connections),
+            *(connection._channel for connection in self.session.exchanges[0]._connections._all),
         ):
             if channel is not None:
                 channel.close()
