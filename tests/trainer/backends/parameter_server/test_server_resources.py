@@ -2,6 +2,7 @@
 
 import math
 import os
+import platform
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -164,3 +165,26 @@ def test_finished_worker_frees_buffers_on_every_shard() -> None:
     for server in servers:
         server.thread.join(20)
         assert server.error is None
+
+
+PAGE_FAULTS = """
+import mmap, pathlib, psutil, torch, paceline
+model = torch.nn.ParameterList([torch.zeros(1 << 20) for _ in range(16)])
+model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters()))
+for parameter in model.parameters():
+    parameter.grad = torch.ones_like(parameter)
+(server,) = (each for each in psutil.Process().parent().children() if each.environ().get("PACELINE_ROLE") == "ps")
+faults = []
+for _ in range(8):
+    optimizer.step()
+    faults.append(int(pathlib.Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[7]))
+pathlib.Path("faulted-bytes").write_text(str((faults[-1] - faults[-5]) * mmap.PAGESIZE // 4))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator is tuned")
+def test_server_reuses_memory_for_optimizer_temporaries(run, tmp_path):
+    outcome = run(PAGE_FAULTS, workers=1)
+    assert outcome.code == 0, outcome.output
+    assert int((tmp_path / "faulted-bytes").read_text()) < 16 << 20  # Per step; the model has 64 MiB.
