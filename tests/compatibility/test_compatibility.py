@@ -16,11 +16,22 @@ pytestmark = pytest.mark.slow
 # The simulated device lacks these kernels.
 NOT_SIMULATED = ("a recurrent network", "SyncBatchNorm", *(row.name for row in TABLES))
 ALWAYS_ON_DEVICE = ("tied weights", "autocast to bfloat16", "GradScaler with `fused=True`")
-DEVICE_ROWS = [
-    pytest.param(row, id=row.name, marks=() if row.name in ALWAYS_ON_DEVICE else pytest.mark.sweep)
-    for row in ROWS
-    if row.name not in NOT_SIMULATED
-]
+# On a device, the coordinator reports this instead of the script. all_reduce/test_on_device.py checks its message.
+REPORTED_BY_COORDINATOR = ("stopping early on one worker alone", "AllReduce")
+
+
+def device_cells(modes):
+    return [
+        pytest.param(
+            row,
+            mode,
+            id=f"{row.name}-{mode}",
+            marks=[pytest.mark.sweep] * (mode == "Asynchronous" or row.name not in ALWAYS_ON_DEVICE),
+        )
+        for row in ROWS
+        for mode in modes
+        if row.name not in NOT_SIMULATED and (row.name, mode) != REPORTED_BY_COORDINATOR
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -48,10 +59,7 @@ def test_script_matches_single_process_training(hosts: Hosts, row: Row, mode: st
     check_row(hosts, row, mode, tmp_path)
 
 
-@pytest.mark.parametrize(
-    "mode", [pytest.param(mode, marks=[pytest.mark.sweep] * (mode == "Asynchronous")) for mode in MODES]
-)
-@pytest.mark.parametrize("row", DEVICE_ROWS)
+@pytest.mark.parametrize(("row", "mode"), device_cells(MODES))
 def test_script_matches_single_process_on_a_device(device_hosts: Hosts, row: Row, mode: str, tmp_path: Path) -> None:
     check_row(device_hosts, row, mode, tmp_path)
 
@@ -110,8 +118,7 @@ def device_server_hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous"])
-@pytest.mark.parametrize("row", DEVICE_ROWS)
+@pytest.mark.parametrize(("row", "mode"), device_cells(SERVERS))
 def test_script_matches_single_process_with_server_on_a_device(
     device_server_hosts: Hosts, row: Row, mode: str, tmp_path: Path
 ) -> None:

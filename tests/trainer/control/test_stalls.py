@@ -79,6 +79,19 @@ def test_stall_names_only_workers_that_stand_out(case: str) -> None:
     assert stall is None or ("cannot tell" in stall.headline()) == (hung == ())
 
 
+@pytest.mark.parametrize(
+    ("reports", "headline"),
+    [
+        ([WAITS, WAITS], "worker-2 ended, and the others have waited for 1000 s"),
+        ([WAITS, BUSY], "worker-1 has made no progress"),
+        ([BUSY, BUSY], "no worker has made progress"),
+    ],
+)
+def test_finished_worker_is_named_only_if_all_others_wait(reports, headline):
+    stall = verdict.find(dict(enumerate(reports)), 2, 300, awaits_replacement=False, ended={2})
+    assert stall.headline().startswith(headline)
+
+
 def test_waiting_for_a_replacement_is_no_stall() -> None:
     assert verdict.find({0: WAITS}, 1, 300, awaits_replacement=True) is None
 

@@ -162,6 +162,24 @@ def test_lost_worker_does_not_change_the_weights(run, tmp_path, backend, said):
     assert weights == trained(dies=-1)[1]
 
 
+LEAVES_EARLY = """
+import torch, paceline
+model = torch.nn.Linear(4, 1).to("sim")
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+for _ in range(2 if paceline.rank() == 1 else 5):
+    model(torch.ones(4, device="sim")).sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.sweep
+def test_worker_that_leaves_early_is_named_although_the_ring_stays_silent(run):
+    outcome = run(LEAVES_EARLY, strategy="AllReduce", gradients={"timeoutSeconds": 20})
+    assert outcome.code == 1
+    expected = r"worker-1 ended, and the others have waited for \d+ s; in a ring every worker must make the same number"
+    assert re.search(expected, outcome.result["error"]["message"]), outcome.output
+
+
 @pytest.mark.parametrize("on_loss", ["Wait", "Continue"])
 @pytest.mark.sweep_except("Continue")
 def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):

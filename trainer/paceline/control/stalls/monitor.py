@@ -34,6 +34,7 @@ class StallMonitor:
 
     def __init__(self, launch: Launch, membership: Membership, measured: TrainingStatistics) -> None:
         self._timeout = launch.step_limit
+        self._is_ring = launch.spec.ring
         self._replaces = launch.replaced and launch.replay is None and not launch.spec.knobs.waits_for_all
         self._membership = membership
         self._measured = measured
@@ -79,7 +80,8 @@ class StallMonitor:
                 if worker in present and hello.incarnation >= self._membership.incarnation(worker)
             }
         limit = stalls.limit(statistics.median(self._measured.step_seconds() or [0.0]), self._timeout)
-        stall = verdict.find(reports, len(present), limit, self._membership.awaits_replacement())
+        ended = self._membership.left if self._is_ring else ()
+        stall = verdict.find(reports, len(present), limit, self._membership.awaits_replacement(), ended)
         self._announce(stall)
         reasons = {}
         if stall is not None and self._is_blocked(stall, len(present)):

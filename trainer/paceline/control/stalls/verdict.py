@@ -1,6 +1,6 @@
 """Decide from the workers' reports whether a training has stalled, and which workers hang. Pure."""
 
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 
 from paceline.control.stalls import stacks
@@ -18,10 +18,16 @@ class Stall:
     hung: tuple[int, ...]
     waiting: tuple[int, ...]
     reports: Mapping[int, IdleReport]
+    ended: tuple[int, ...] = ()  # Workers whose scripts have ended, although the waiting ones may need them.
 
     def headline(self) -> str:
         """Say who makes no progress, and for how long."""
         seconds = min(self.reports[worker].seconds for worker in self.hung or self.reports)
+        if self.ended:
+            return (
+                f"{stacks.names(self.ended)} ended, and the others have waited for {seconds:.0f} s; "
+                "in a ring every worker must make the same number of steps"
+            )
         if not self.hung:
             why = "all of them wait" if len(self.waiting) == len(self.reports) else "they may all be busy or waiting"
             return f"no worker has made progress for {seconds:.0f} s; cannot tell whether one hangs, because {why}"
@@ -47,10 +53,13 @@ class Stall:
         return stacks.grouped({worker: self.reports[worker].stacks for worker in workers})
 
 
-def find(reports: Mapping[int, IdleReport], present: int, limit: float, awaits_replacement: bool) -> Stall | None:
+def find(
+    reports: Mapping[int, IdleReport], present: int, limit: float, awaits_replacement: bool, ended: Iterable[int] = ()
+) -> Stall | None:
     """Return the stall, or None.
 
-    `present` workers are training, and those without a report are making progress. `limit` is in seconds.
+    `present` workers are training, and those without a report are making progress. `limit` is in seconds. `ended` are
+    the finished workers of a ring: NCCL, unlike gloo, keeps waiting for a peer that has exited.
     """
     waiting = _waiting(reports)
     overdue = {worker for worker, report in reports.items() if report.seconds >= limit}
@@ -64,7 +73,7 @@ def find(reports: Mapping[int, IdleReport], present: int, limit: float, awaits_r
     if stands_out and is_clear and (hung := suspects & overdue):
         return Stall(tuple(sorted(hung)), tuple(sorted(waiting)), reports)
     if overdue and len(overdue) == present and not awaits_replacement:
-        return Stall((), tuple(sorted(waiting)), reports)
+        return Stall((), tuple(sorted(waiting)), reports, tuple(sorted(ended)) if len(waiting) == present else ())
     return None
 
 
