@@ -88,8 +88,8 @@ def serve(connection: socket.socket) -> forking.ForkRequest:
         os.waitpid(middle, 0)
         for descriptor in (*descriptors, report_write, adopted_read, adopted_write):
             os.close(descriptor)
-        connection.send(os.read(report_read, 32))
-        os.close(report_read)
+        with open(report_read, "rb") as report:
+            connection.send(report.read())  # The pipe closes when the process is set up, or has died.
 
 
 def become(request: forking.ForkRequest, descriptors: list[int], report: int) -> forking.ForkRequest:
@@ -114,8 +114,8 @@ def become(request: forking.ForkRequest, descriptors: list[int], report: int) ->
         signal.signal(number, signal.SIG_IGN)
     os.umask(request.umask)
     os.chdir(request.cwd)
+    os.write(report, str(os.getpid()).encode())  # A test may kill this process as soon as it has its environment.
     set_environment(request)
-    os.write(report, str(os.getpid()).encode())
     for source, target in zip([move_up(each) for each in descriptors], request.descriptors, strict=True):
         os.dup2(source, target)
     close_all_but(request.descriptors + kept)
