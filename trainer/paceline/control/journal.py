@@ -48,6 +48,7 @@ class RingFormed(Message, frozen=True, tag_field="op", tag="regroup"):
 
     generation: int
     without: dict[int, int]
+    snapshot_source: int | None = None  # As in `NewRing`.
 
 
 class StepAnswered(Message, frozen=True, tag_field="op", tag="save"):
@@ -124,7 +125,7 @@ class Journal:
                 case CompareText():
                     _keep(self._compared, request, COMPARED)
                 case Regroup() if answer is not None:
-                    self._put(RingFormed(answer.generation, answer.without))
+                    self._put(RingFormed(answer.generation, answer.without, answer.snapshot_source))
                     self._forget(lambda key: key.startswith(f"generation-{request.before}/"))
                 case StepEnded():
                     self._saves.append(StepAnswered(request.step, answer))

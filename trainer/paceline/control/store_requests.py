@@ -217,6 +217,7 @@ class NewRing(Message, frozen=True):
     generation: int
     members: dict[int, dict[str, Any] | None]  # Each member's position.
     without: dict[int, int]  # The missing workers, each with the first incarnation to admit.
+    snapshot_source: int | None = None  # The member whose snapshot this worker resumes from, if not its own.
 
 
 class Regroup(Request[NewRing | None], frozen=True, tag="regroup"):

@@ -77,7 +77,7 @@ class Coordinator(ServerShell):
             states=self.checkpoints,
             decided_steps=lambda _: self.regrouping.updates,
             mirror=self._snapshot_files,
-            snapshot_source=self.regrouping.snapshot_source,
+            snapshot_source=self._snapshot_source,
         )
         if launch.in_place:
             membership.start_all()  # Assumed until more is known.
@@ -294,6 +294,10 @@ class Coordinator(ServerShell):
         quarantined = self.plane.judge_gradients(group, reports)
         self.plane.check_finite()
         return quarantined
+
+    def _snapshot_source(self, worker: int) -> int:
+        was_admitted_here = worker in self.regrouping.members()
+        return (self.regrouping if was_admitted_here else self.returning).snapshot_source(worker)
 
     def _replacement_joined(self, worker: int) -> None:
         """Handle a replacement that joins the ring. The lost worker's checkpoint parts will never arrive."""

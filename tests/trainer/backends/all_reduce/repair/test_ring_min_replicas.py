@@ -1,6 +1,7 @@
 """With `workers.minReplicas`, a ring continues without a lost worker and reshards its data."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -158,6 +159,44 @@ def test_ring_continues_after_death_during_rejoin(tmp_path: Path, what: str) -> 
     soon_enough(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
+    each_sample_once(tmp_path, (0, 2))
+
+
+PAUSES_BEFORE_SNAPSHOT = """
+import os, time
+from paceline.control.client import ControlClient
+def wait_for(name):
+    while not os.path.exists(os.environ["SEEN"] + name): time.sleep(0.05)
+def fetch_snapshot(self, fetch=ControlClient.fetch_snapshot):
+    open(os.environ["SEEN"] + "-admitted", "w").close()
+    wait_for("-killed")
+    return fetch(self)
+if os.environ["PACELINE_INCARNATION"] != "0":
+    wait_for("-later")
+    ControlClient.fetch_snapshot = fetch_snapshot
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+def test_joining_worker_gets_a_current_snapshot_from_a_replaced_coordinator(tmp_path):
+    """Its own snapshot is from before the data was resharded, so a replay from there can end in another epoch."""
+    runner = started(tmp_path, asked(), PAUSES_BEFORE_SNAPSHOT + SCRIPT, LATE="0")
+    eventually(lambda: len(lines(tmp_path, 1)) >= 6)
+    kill(runner.pid, "worker-1")
+    eventually(lambda: lines(tmp_path, 0)[-1][1] >= 3)
+    missed_step = lines(tmp_path, 0)[-1][0]
+    (tmp_path / "seen-later").touch()
+    eventually(lambda: (tmp_path / "seen-admitted").exists())
+    kill(runner.pid, "coordinator-0")
+    (tmp_path / "seen-killed").touch()
+    eventually(lambda: "rejoined at step" in output(tmp_path))
+    soon_enough(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    restarts = [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]]
+    assert restarts == [("worker-1", True), ("coordinator-0", True)], outcome.output
+    assert int(re.search(r"rejoined at step (\d+)", outcome.output)[1]) >= missed_step - 10
     each_sample_once(tmp_path, (0, 2))
 
 

@@ -68,6 +68,12 @@ class ReturningWorkers:
                 return set()
             return self._membership.never_connected()
 
+    def snapshot_source(self, worker: int) -> int:
+        """Return the rank whose snapshot the previous coordinator chose for a worker that it had admitted."""
+        with self._membership.changed:
+            rings = [entry for entry in self._journals.get(worker, ()) if isinstance(entry, RingFormed)]
+        return next((ring.snapshot_source for ring in rings if ring.snapshot_source is not None), worker)
+
     def poll(self) -> None:
         """Apply the journals once no more workers are expected. Must be called regularly."""
         with self._membership.changed:

@@ -167,7 +167,9 @@ class Regrouping:
                 return None  # The others are training or evaluating, and will admit it later. It asks again.
             self._check_newest(requester, is_new=progress is None)
             positions = {worker: member.position for worker, member in meeting.arrivals.items()}
-            return NewRing(meeting.generation, positions, meeting.without)
+            source = self.snapshot_source(requester.worker)
+            other = None if source == requester.worker else source
+            return NewRing(meeting.generation, positions, meeting.without, other)
 
     def waits_for(self) -> set[int]:
         """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
