@@ -71,8 +71,10 @@ class Kubelet:
 
     async def _watch(self, group: asyncio.TaskGroup) -> None:
         listing = await self._admin.call("GET", PODS)
-        before, self.pods = self.pods, {_key(pod): pod for pod in listing["items"]}
-        for pod in (*before.values(), *listing["items"]):  # of what began or went meanwhile no event tells
+        before = list(self.pods.values())
+        self.pods.clear()  # In place, because the status pages hold this dictionary.
+        self.pods.update({_key(pod): pod for pod in listing["items"]})
+        for pod in (*before, *listing["items"]):  # of what began or went meanwhile no event tells
             await self.pages.update(pod, self.pods)
         for pod in listing["items"]:
             group.create_task(self._look(pod))
