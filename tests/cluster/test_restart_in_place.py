@@ -89,7 +89,7 @@ def test_lost_server_restarts_the_other_pods_in_place(
     assert step <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
     assert status["goodput"]["lostSeconds"]["restart"] > 0
     first, second = trainings.kubectl("logs", f"{NAME}-worker-0").split("paceline: restart 1 begins in this pod")
-    assert ("received SIGTERM" in first, "SHA-256" in second) == (True, True)
+    assert ("received SIGTERM" in first, "SHA-256" in second) == (True, True), first
     assert "resumed" not in second
     assert sha(trainings) == undisturbed(manifest, tmp_path)
     if not crashes:
