@@ -59,6 +59,7 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.ones(12, 4), batch_siz
     again = run(script, "--resume", str(newest), strategy=strategy, checkpoint=saves)
     assert again.code == 0, again.output
     assert [(w["step"], w["total_steps"]) for w in again.result["workers"]] == [(6, 6)] * 2
+    assert again.result["version"] == 6
 
 
 DRAWS_ITSELF = """

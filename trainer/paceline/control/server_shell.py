@@ -79,6 +79,8 @@ class ServerShell(ABC):
                 self.membership.rest(TICK_SECONDS)
             if self.first and self._has_trained_nothing():
                 script_warnings.warn(NO_UPDATE)
+            if restored := self.checkpoints.restored:  # No update follows a checkpoint of the last step.
+                self.statistics.reached(restored.manifest.step)
         finally:
             self.plane.end()
             self._write_output()

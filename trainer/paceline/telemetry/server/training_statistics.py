@@ -91,6 +91,11 @@ class TrainingStatistics:
         with self._lock:
             self.workers[worker].resumed(step)
 
+    def reached(self, version: int) -> None:
+        """Record that the training has made at least `version` updates, including those before this process."""
+        with self._lock:
+            self.version = max(self.version, version)
+
     def worker_replaced(self) -> None:
         """Record a replacement, so that the time spent waiting for it does not count as any worker's lag."""
         with self._lock:
