@@ -192,10 +192,16 @@ def test_gather_names_a_worker_that_left(common: Common) -> None:
 
 
 def test_gather_names_a_worker_that_died(common: Common) -> None:
+    def call(client: StoreClient) -> None:
+        if client.rank == 2:
+            eventually(lambda: common.server.gathering.waiting)  # A coordinator that nobody waits for exits at once.
+            client.close(leave=False)
+        else:
+            mean(1, client)
+
     common.on_each(lambda e: all_gather(1, e))
     common.server.membership.grace = 0.0
-    common.clients[2].close(leave=False)
-    found = errors(common, lambda e: None if e.rank == 2 else mean(1, e))
+    found = errors(common, call)
     assert all("worker-2 was lost" in text for text in found[:2]), found
 
 
