@@ -1,4 +1,4 @@
-"""`make release VERSION=0.2.0`: the version everywhere, the changelog, and the packages in dist/. Uploads nothing."""
+"""`make release VERSION=1.2.3`: the version everywhere, the changelog, and the packages in dist/. Uploads nothing."""
 
 import os
 import re
@@ -37,7 +37,7 @@ def main() -> int:
     """0 when everything is written."""
     version = sys.argv[1] if len(sys.argv) > 1 else ""
     if not re.fullmatch(r"\d+\.\d+\.\d+", version):
-        print("which version? For example: make release VERSION=0.2.0", file=sys.stderr)
+        print("which version? For example: make release VERSION=1.2.3", file=sys.stderr)
         return 2
     current = re.search(r'^version = "(.*)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     assert current is not None, "pyproject.toml has a version"
