@@ -2419,6 +2419,18 @@ spec:
                     description: 'Storage location, written like `checkpoint.to`, from which `paceline download` fetches the
                       results. Every worker and server needs access to it. Default: none; each pod then waits up to 5 minutes
                       for the client to fetch its results through the API server.'
+                  exclude:
+                    description: 'Patterns, as in .gitignore, of files in the working directory that are neither stored nor
+                      restored, such as `data/`. Default: none.'
+                    maxItems: 64
+                    type: array
+                    items:
+                      maxLength: 256
+                      type: string
+                  resume:
+                    description: 'Start with the files of the last training with this name in `to`, as `checkpoint.resume:
+                      Auto` also does. Default: false.'
+                    type: boolean
               observability:
                 description: Exported metrics.
                 type: object

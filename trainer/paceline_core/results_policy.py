@@ -1,5 +1,8 @@
 """The policy for keeping a training's results: the final weights, and the files that the script wrote."""
 
+from enum import StrEnum
+from typing import Annotated
+
 from pydantic import Field
 
 from paceline_core.checkpoint_policy import PLACE
@@ -10,6 +13,20 @@ HELD = f"{SCRATCH}/held"  # Without `to`, a pod keeps its results here for the c
 FOLDER = "results"
 HOLD_SECONDS = 300
 HELD_BYTES = 1_000_000_000  # Per pod.
+RETRY_SECONDS = 900  # How long a pod holds its files and retries, if the last upload fails.
+CHECKPOINT_NOTE = "checkpoint"  # In SCRATCH: the step of the last checkpoint that a worker took part in.
+POLICY = "PACELINE_RESULTS_POLICY"  # The variable with `spec.results`, which older trainers reject in the spec.
+
+
+class Outcome(StrEnum):
+    """The state of one pod's results, as the pod reports it to the operator."""
+
+    SAVING = "Saving"  # The pod is uploading them, or waits for the client.
+    RETRYING = "UploadRetrying"
+    SAVED = "Saved"  # The storage or the client has all of them.
+    UPLOAD_FAILED = "UploadFailed"
+    NOT_FETCHED = "NotFetched"
+    TOO_LARGE = "TooLarge"
 
 
 class Results(Strict):
@@ -21,6 +38,17 @@ class Results(Strict):
         description="Storage location, written like `checkpoint.to`, from which `paceline download` fetches the "
         "results. Every worker and server needs access to it. Default: none; each pod then waits up to "
         f"{HOLD_SECONDS // 60} minutes for the client to fetch its results through the API server.",
+    )
+    exclude: tuple[Annotated[str, Field(max_length=256)], ...] = Field(
+        default=(),
+        max_length=64,
+        description="Patterns, as in .gitignore, of files in the working directory that are neither stored nor "
+        "restored, such as `data/`. Default: none.",
+    )
+    resume: bool = Field(
+        default=False,
+        description="Start with the files of the last training with this name in `to`, as `checkpoint.resume: Auto` "
+        "also does. Default: false.",
     )
 
     def location(self, training: str, uid: str) -> str:
