@@ -4,11 +4,13 @@ import json
 import subprocess
 import sys
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from paceline_core.launch import Launch, Role, local_environments
+from paceline_core import results_policy
+from paceline_core.launch import RUN_ID, Launch, Role, local_environments
 from paceline_core.modes import MODES
 from paceline_operator.objects import owned, pods
 from tests.operator.builders import UID, a_spec, a_subject, built_pod
@@ -322,3 +324,18 @@ def test_pods_from_one_builder_are_independent() -> None:
         assert (variables["PACELINE_ORDINAL"], variables["PACELINE_INCARNATION"]) == (str(ordinal), str(10 + ordinal))
         assert (variables["RANK"], variables["GROUP_RANK"]) == (str(ordinal), "the user's")
         assert pod == built_pod(a_subject(raw), Role.WORKER, ordinal, 0, 10 + ordinal)
+
+
+@pytest.mark.parametrize("attempt", [0, 3])
+def test_run_id_is_the_uid_in_every_attempt(attempt: int) -> None:
+    subject = replace(a_subject(), uid="01234567-89ab-cdef-0123-456789abcdef")
+    assert environment(built_pod(subject, Role.WORKER, 1, attempt, attempt))[RUN_ID] == "0123456789abcdef" * 2
+
+
+@pytest.mark.parametrize(("role", "name"), [(Role.WORKER, "trainer"), (Role.SERVER, "server")])
+@pytest.mark.parametrize("settings", [{}, {"resume": True}, {"exclude": ["data/", "$(HOME)", "\\$$"]}])
+def test_pod_gets_a_results_policy_that_is_not_the_default(role: Role, name: str, settings: dict[str, Any]) -> None:
+    subject = a_subject(a_spec() | {"results": {"to": "s3://bucket/runs", **settings}})
+    text = environment(built_pod(subject, role, 0, 0, 0), name).get(results_policy.POLICY, "null")
+    assert json.loads(text) == ({"exclude": [], "resume": False} | settings if settings else None)
+    assert "$" not in text

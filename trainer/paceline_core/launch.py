@@ -17,6 +17,7 @@ from paceline_core.timeouts import Timeouts
 
 PREFIX = "PACELINE_"
 SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this one.
+RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
 # Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
 NEWEST = "newest"
 
@@ -73,10 +74,11 @@ class Launch:
     role: Role
     ordinal: int
     training: str
-    training_id: str  # 32 hexadecimal digits, unique to each run.
+    training_id: str  # 32 hexadecimal digits, unique to each attempt.
     spec: TrainingSpec
     servers: tuple[str, ...]  # One address per shard; in a ring, only the coordinator's.
     incarnation: int = 0  # Higher for each replacement of a lost process.
+    run_id: str | None = None  # See RUN_ID. An older operator sets none.
     replaced: bool = False  # Lost workers are replaced.
     in_place: bool = False  # This coordinator replaces a lost one, whose workers are still running.
     listen: str = "127.0.0.1:0"  # The address at which a server accepts workers.
@@ -148,6 +150,7 @@ class Launch:
             "ROLE": str(self.role),
             "TRAINING": self.training,
             "TRAINING_ID": self.training_id,
+            "RUN_ID": self.run_id,
             "SPEC": self.spec.without_templates().model_dump_json(by_alias=True, exclude_defaults=True),
             "SERVERS": ",".join(self.servers),
             "REPLACED": "1" if self.replaced else None,
@@ -207,6 +210,7 @@ class Launch:
                 spec=TrainingSpec.model_validate(json.loads(environment[PREFIX + "SPEC"])),
                 servers=tuple(environment[PREFIX + "SERVERS"].split(",")),
                 incarnation=int(get("INCARNATION", "0")),
+                run_id=environment.get(RUN_ID),
                 replaced=get("REPLACED") == "1",
                 in_place=get("IN_PLACE") == "1",
                 listen=get("LISTEN", "127.0.0.1:0"),

@@ -243,11 +243,15 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
         if subject.spec.workers.has_devices:
             extra[PREFIX + "GPUS"] = str(subject.spec.workers.gpus or subject.spec.workers.processes)
     results = subject.spec.results
+    if results and (results.exclude or results.resume) and role is not Role.COORDINATOR:
+        policy = json.dumps({"exclude": results.exclude, "resume": results.resume})
+        extra[results_policy.POLICY] = policy.replace("$", r"\u0024")  # Kubernetes would expand $(NAME) and $$.
     return Launch(
         role=role,
         ordinal=0,
         training=subject.name,
         training_id=training_id(subject.uid, attempt),
+        run_id=subject.uid.replace("-", ""),
         spec=subject.spec,
         servers=tuple(f"{name}.{subject.name}.{subject.namespace}.svc:{WIRE_PORT}" for name in names),
         replaced=subject.spec.replaces_alone,

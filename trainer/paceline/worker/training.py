@@ -6,10 +6,11 @@ import multiprocessing.util
 import os
 import sys
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from multiprocessing import parent_process
+from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -55,7 +56,7 @@ from paceline.worker.preemption import Preemption
 from paceline.worker.step_profiler import StepProfiler
 from paceline.worker.step_recorder import StepRecorder
 from paceline.worker.undistributed_optimizers import UndistributedOptimizers
-from paceline_core import profiling
+from paceline_core import profiling, results_policy
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.launch import Launch, Slowed
 from paceline_core.modes import WITHOUT_SERVERS
@@ -396,10 +397,20 @@ class Training:
         return CallSite(position, in_epoch, resume.is_before_position, self._data_sets.has_stable_label())
 
     def _hold(self, checkpoint: int, is_last: bool) -> None:
+        self._note_checkpoint(checkpoint)
         if self._recorder is not None:
             self._recorder.snapshot_sent(checkpoint)
         if self._preemption is not None:
             self._preemption.hold(checkpoint, is_last)
+
+    def _note_checkpoint(self, step: int) -> None:
+        """Leave the step for the pod's supervisor, which stores the script's files once that checkpoint is complete."""
+        if self.launch.results and self.launch.weights:
+            note = Path(self.launch.weights, results_policy.CHECKPOINT_NOTE)
+            draft = note.with_suffix(f".{self.launch.ordinal}")  # The workers of a pod share the note.
+            with suppress(OSError):
+                draft.write_text(str(step))
+                draft.replace(note)
 
     # The end of the script.
 
