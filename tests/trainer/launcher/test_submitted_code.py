@@ -8,7 +8,7 @@ import pytest
 
 from paceline.client import code_upload
 from paceline.client.code_files import CodeFiles
-from paceline.launcher import submitted_code
+from paceline.launcher import private_sources, submitted_code
 from paceline.terminal.script_warnings import PREFIX
 from tests.support.wheels import write_requirements, write_wheel
 
@@ -16,6 +16,15 @@ from tests.support.wheels import write_requirements, write_wheel
 def packed(tmp_path: Path) -> list[str]:
     archive = tmp_path / "code.tar.gz"
     return [str(archive), CodeFiles.of(tmp_path / "project").pack(archive, 10_000, "")]
+
+
+def installed_from_wheels(tmp_path, monkeypatch):
+    """Set up a script in `sub`, with the wheels in `tmp_path` as the index, and return what is installed."""
+    monkeypatch.delenv("PIP_CONSTRAINT", raising=False)
+    for name, value in {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": tmp_path, submitted_code.SCRIPT_FOLDER: "sub"}.items():
+        monkeypatch.setenv(name, str(value))
+    assert submitted_code.main(packed(tmp_path), tmp_path / "pod") == 0
+    return sorted(path.stem for path in (tmp_path / "pod/environment").rglob("*.dist-info"))
 
 
 @pytest.fixture
@@ -77,10 +86,45 @@ def test_dependencies_keep_the_images_torch_if_they_can(
     write_wheel(tmp_path, "torch", "99.0")
     (project / "sub").mkdir()
     (project / "sub/pyproject.toml").write_text(f"[project]\ndependencies = {dependencies}")
-    monkeypatch.delenv("PIP_CONSTRAINT", raising=False)
-    for name, value in {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": tmp_path, submitted_code.SCRIPT_FOLDER: "sub"}.items():
-        monkeypatch.setenv(name, str(value))
-    assert submitted_code.main(packed(tmp_path), tmp_path / "pod") == 0
-    assert sorted(path.stem for path in (tmp_path / "pod/environment").rglob("*.dist-info")) == installed
+    assert installed_from_wheels(tmp_path, monkeypatch) == installed
     errors = capsys.readouterr().err
     assert PREFIX + warning in errors if warning else not errors
+
+
+INDEX = "name = 'own'\nurl = 'https://pypi.example/simple/'\n"
+PINNED = f"[tool.uv.sources]\nour_lib = {{index = 'own'}}\n[[tool.uv.index]]\n{INDEX}explicit = true"
+
+
+@pytest.mark.parametrize(
+    ("tables", "pip_index", "private"),
+    [
+        ("", "", []),
+        ("[tool.uv.sources]\nour_lib = {workspace = true}\ndirect = {path = 'a'}", "", ["our-lib"]),
+        ("[tool.uv.sources]\nour-lib = [{git = 'https://git.example/a'}]", "", ["our-lib"]),
+        ("[tool.poetry.dependencies]\nour-lib = {source = 'own'}\ntiny = '^1'", "", ["our-lib"]),
+        (PINNED, "", ["our-lib"]),
+        (PINNED, "https://mirror.example/simple", ["our-lib"]),
+        (PINNED, "https://me:token@pypi.example/simple", []),
+        (PINNED.replace("pypi.example", "download.pytorch.org"), "", []),
+        (f"[[tool.uv.index]]\n{INDEX}", "", ["our-lib", "tiny"]),
+        (f"[[tool.pdm.source]]\n{INDEX}", "", ["our-lib", "tiny"]),
+        (f"[[tool.poetry.source]]\n{INDEX}priority = 'explicit'", "", []),
+    ],
+)
+def test_private_sources_are_recognized(project, tables, pip_index, private):
+    (project / "pyproject.toml").write_text(tables)
+    (project / "uv.lock").write_text("[[package]]\nname = 'locked'\nsource = {registry = 'https://pypi.org/simple'}")
+    listed = ["Our.Lib[fast]>=1", "tiny", "locked", "direct @ https://files.example/a.whl"]
+    assert sorted(private_sources.names(listed, [project], pip_index)) == private
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("requires", "installed"), [("pydantic", ["tiny-1.0"]), ("ours", [])])
+def test_public_package_never_replaces_a_private_one(project, tmp_path, monkeypatch, capsys, requires, installed):
+    write_wheel(tmp_path, "ours", "1.0")
+    write_wheel(tmp_path, "tiny", "1.0", requires=requires)
+    (project / "pyproject.toml").write_text("[tool.uv.sources]\nours = {workspace = true}\npydantic = {path = 'fork'}")
+    (project / "sub").mkdir()
+    (project / "sub/pyproject.toml").write_text("[project]\ndependencies = ['ours', 'tiny']")
+    assert installed_from_wheels(tmp_path, monkeypatch) == installed
+    assert "not installing ours, because" in capsys.readouterr().err

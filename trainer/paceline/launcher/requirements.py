@@ -10,6 +10,7 @@ import venv
 from importlib import metadata
 from pathlib import Path
 
+from paceline.launcher import private_sources
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
@@ -32,8 +33,8 @@ def install(code: Path, script_folder: Path, environment: Path) -> None:
     Only the top folder's requirements.txt must install. Other lists may describe more than the script needs.
     """
     for folder in dict.fromkeys([code, script_folder]):
-        file, arguments = _listed_in(folder)
-        if not arguments or _install(arguments, folder, environment):
+        file, arguments, private = _listed_in(folder, code)
+        if not arguments or _install(arguments, private, folder, environment):
             continue
         problem = f"pip could not install {file.relative_to(code)}: {ADVICE}"
         if file == code / REQUIREMENTS:
@@ -47,22 +48,36 @@ def install(code: Path, script_folder: Path, environment: Path) -> None:
         )
 
 
-def _listed_in(folder: Path) -> tuple[Path, list[str]]:
-    """Return the file with a folder's requirements, and pip's arguments for them."""
+def _listed_in(folder: Path, code: Path) -> tuple[Path, list[str], set[str]]:
+    """Return the file with a folder's requirements, pip's arguments for them, and the packages not to look up."""
     if (folder / REQUIREMENTS).is_file():
-        return folder / REQUIREMENTS, ["--requirement", REQUIREMENTS]
+        return folder / REQUIREMENTS, ["--requirement", REQUIREMENTS], set()
     project = folder / PROJECT
+    folders = [each for each in (folder, *folder.parents) if each.is_relative_to(code)]
     try:
-        listed = tomllib.loads(project.read_text("utf-8"))["project"]["dependencies"]
-        return project, ["--", *map(str, listed)] if listed else []
+        listed = list(map(str, tomllib.loads(project.read_text("utf-8"))["project"]["dependencies"]))
+        private = private_sources.names(listed, folders, os.environ.get("PIP_INDEX_URL", ""))
     except (FileNotFoundError, KeyError):
-        return project, []
-    except (ValueError, TypeError) as error:
+        return project, [], set()
+    except (ValueError, TypeError, AttributeError) as error:
         _warn(f"{PROJECT} cannot be read, so its dependencies are not installed: {error}")
-        return project, []
+        return project, [], set()
+    if left_out := private.intersection(map(private_sources.name_of, listed)):
+        _warn(
+            f"not installing {', '.join(sorted(left_out))}, because pip does not use the sources that {PROJECT} "
+            f"names; list the URLs or paths in a {REQUIREMENTS}, or set PIP_INDEX_URL to the project's index"
+        )
+    public = [requirement for requirement in listed if private_sources.name_of(requirement) not in private]
+    return project, ["--", *public] if public else [], private
 
 
-def _install(arguments: list[str], folder: Path, environment: Path) -> bool:
+def _frozen(name: str, environment: Path) -> str:
+    """Return a constraint that allows only the installed version of a package, or else none."""
+    installed = next(iter(metadata.distributions(name=name, path=[str(packages(environment)), *sys.path])), None)
+    return f"{name}<0" if installed is None else f"{name}==={installed.version}"
+
+
+def _install(arguments: list[str], private: set[str], folder: Path, environment: Path) -> bool:
     """Run pip, and return True if it succeeds. It sees the image's packages, and keeps those that fit."""
     scratch = environment / "tmp"  # The root file system may be read-only.
     if not environment.exists():
@@ -74,6 +89,10 @@ def _install(arguments: list[str], folder: Path, environment: Path) -> bool:
         scratch.mkdir()
     index = ["--extra-index-url", TORCH_INDEX.read_text().strip()] if TORCH_INDEX.is_file() else []
     pip = [str(environment / "bin/python"), "-P", "-m", "pip", "install", *OPTIONS, *index]
+    if private:  # Another dependency may require one of them.
+        frozen = scratch / "private.txt"
+        frozen.write_text("\n".join(_frozen(name, environment) for name in private))
+        pip += ["--constraint", str(frozen)]
     # With this constraint, pip chooses the torchvision that was built for the image's torch, and not the newest.
     constraint = scratch / "torch.txt"
     constraint.write_text(f"torch=={version}\n" if (version := _torch_version()) else "")
