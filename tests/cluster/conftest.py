@@ -232,6 +232,7 @@ def checkpoint_volume(trainings: Trainings) -> Iterator[Path | None]:
     claim = yaml.safe_load((ROOT / "manifests/examples/volumes/checkpoints.yaml").read_text())
     folder = tempfile.mkdtemp(dir=HOME / "state") if OWN else None
     if folder:
+        Path(folder).chmod(0o755)  # As the root of a new disk.
         kubectl("apply", "-f", "-", text=yaml.safe_dump(_volume(trainings.namespace, folder)))
         claim["spec"] |= {"storageClassName": "", "volumeName": trainings.namespace}
     trainings.apply(claim)

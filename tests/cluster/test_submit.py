@@ -18,6 +18,7 @@ import yaml
 from safetensors.numpy import load_file
 
 from tests.cluster.conftest import (
+    OWN,
     OWN_ONLY,
     ROOT,
     Trainings,
@@ -201,7 +202,12 @@ def test_submit_with_s3_checkpoints_resume_and_report(
     assert "first weight" in (report.parent / "logs/worker-0.log").read_text()
     assert (report.parent / "steps.csv").read_text().splitlines()[-1].startswith("0,300,")
 
-    user.paceline("submit train.py --storage s3://team --fresh --queue none")  # It waits, and so saves nothing.
+    owner = tmp_path / "objects/team/train/owner.json"
+    owner.write_text(owner.read_text().replace(trainings.namespace, "x" * len(trainings.namespace)))
+    fresh = "submit train.py --storage s3://team --fresh --queue none"  # It waits, and so saves nothing.
+    user.is_refused(fresh, ":alice in namespace xxx")
+    assert list((tmp_path / "objects/team/train").glob("step-*/*"))
+    user.paceline(f"{fresh} --take-over")
     assert not list((tmp_path / "objects/team/train").glob("step-*/*"))
 
 
@@ -283,3 +289,16 @@ def test_bad_input_gets_a_one_line_error(trainings: Trainings, user: User, tmp_p
     user.is_refused("list --context other", "cannot locate context other")
     User(user.folder, tmp_path / "missing").is_refused("submit train.py", "no cluster is configured: set KUBECONFIG")
     assert code_secrets(trainings) == []
+    if OWN:  # Only there can the test reach the folder behind a volume.
+        check_private_file_is_left_alone(trainings, user)
+
+
+def check_private_file_is_left_alone(trainings: Trainings, user: User) -> None:
+    with checkpoint_volume(trainings) as volume:
+        private = volume / "private"
+        private.touch(mode=0o600)
+        before = private.stat()
+        user.is_refused("submit train.py --storage pvc://checkpoints/mine", "or pass --set-volume-group")
+        assert (private.stat().st_mode, private.stat().st_gid) == (before.st_mode, before.st_gid)
+        assert [path.name for path in volume.iterdir()] == ["private"]
+        assert "there are no trainings" in user.paceline("list")

@@ -185,6 +185,29 @@ def test_checkpoint_interval(option, policy, capsys):
     assert dry_run(f"train.py --storage s3://a {option}", capsys)["spec"].get("checkpoint") == policy
 
 
+@pytest.mark.parametrize(
+    ("options", "added"),
+    [
+        ("--resume", {}),
+        ("--resume --checkpoint-every 0", {"resume": True}),
+        ("--exclude-results data/ --exclude-results *.tmp", {"exclude": ["own", "data/", "*.tmp"]}),
+    ],
+)
+def test_options_add_to_the_manifests_results_policy(project, options, added, capsys):
+    document = manifest(["python", "train.py"])
+    document["spec"]["results"] = {"exclude": ["own"]}
+    write(project, {"training.yaml": yaml.safe_dump(document)})
+    policy = dry_run(f"training.yaml --storage s3://a {options}", capsys)["spec"]["results"]
+    assert policy == {"to": "s3://a", "exclude": ["own"]} | added
+
+
+@pytest.mark.parametrize("options", [[], ["--fresh"], ["--no-fresh"]])
+def test_fresh_as_a_default_gets_a_warning(project, options, capsys):
+    write(project, {"pyproject.toml": "[tool.paceline]\nfresh = true"})
+    assert cli.main(["submit", "train.py", "--dry-run", *options]) == 0
+    assert ("`fresh = true`" in capsys.readouterr().err) is not bool(options)
+
+
 def test_pyproject_gives_defaults_that_options_override(project, capsys):
     defaults = "workers = 3\ncpus = 2\nfollow = true\nsecret = ['a']\nenv = {A = 'b'}\nimage = 'mine:1'"
     write(project.parent, {"pyproject.toml": f"[tool.paceline]\n{defaults}"})
@@ -248,6 +271,10 @@ def test_script_arguments_are_not_expanded(text: str) -> None:
         ("submit train.py --storage /mnt", {}, "--storage /mnt: use s3://BUCKET/PREFIX"),
         ("submit train.py --checkpoint-every 5", {}, "also give --storage"),
         ("submit train.py --resume", {}, "--resume needs checkpoints"),
+        ("submit train.py --exclude-results data", {}, "give --storage or --follow"),
+        ("submit train.py -f --exclude-results !", {}, "correct that pattern"),
+        (f"submit train.py -f --exclude-results {'a' * 257}", {}, "spec.results.exclude[0]"),
+        ("list", {"pyproject.toml": "[tool.paceline]\ntake-over = true"}, "pass --take-over instead"),
         ("submit train.py --resume --fresh", {}, "remove one of the two options"),
         ("submit training.yaml --list-files", {}, "a manifest sends no files without --code"),
         ("run train.py --storage pvc://team", {}, "a volume claim exists only in a cluster"),

@@ -21,8 +21,6 @@ def submit(options: argparse.Namespace) -> int:
     submission = _submission(options)
     if options.dry_run or options.list_files:
         return _preview(submission, options)
-    if options.follow:
-        submission = submission.with_held_results()
     client = Client(options.namespace or submission.manifest["metadata"].get("namespace"), options.context)
     replace = bool(options.replace)
     name = client.submit(submission, code_store=options.code_store, replace=replace, fresh=bool(options.fresh))
@@ -102,6 +100,8 @@ def _submission(options: argparse.Namespace) -> Submission:
         submission = Submission.of_manifest(options.file, options.code, options.exclude or ())
     else:
         submission = Submission.of_script(script, options.code, options.exclude or ())
+    if options.follow:
+        submission = submission.with_held_results()
     return submission.with_options(
         options.name,
         options.image,
@@ -114,6 +114,9 @@ def _submission(options: argparse.Namespace) -> Submission:
         storage=options.storage,
         checkpoint_every=options.checkpoint_every,
         resume=bool(options.resume),
+        exclude_results=options.exclude_results or (),
+        set_volume_group=options.set_volume_group,
+        take_over=options.take_over,
     )
 
 

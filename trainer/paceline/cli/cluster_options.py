@@ -8,8 +8,12 @@ from pathlib import Path
 from paceline.cli import project_defaults, script_options
 from paceline.manifest import scripts
 from paceline.manifest.scripts import IMAGE_VARIABLE
+from paceline.terminal import standard_streams
 
 CONTEXT_HELP = "kubectl context (default: the current one)"
+FRESH_BY_DEFAULT = (
+    "warning: `fresh = true` in pyproject.toml deletes checkpoints at every submit; remove it, and pass --fresh instead"
+)
 # A manifest states these itself, so their defaults in pyproject.toml are for scripts.
 OF_SCRIPTS = (*script_options.OPTIONS, "image", "name", "code", "code_store")
 
@@ -58,14 +62,19 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--label", type=script_options.assignment, action="append", metavar="NAME=VALUE", help=label)
     option("--code", type=Path, metavar="DIR", help="folder to send (default for a script: the current directory)")
     option("--exclude", action="append", metavar="PATTERN", help="leave out files, as a line of .gitignore does")
+    not_kept = "do not keep these files of the working directory, such as data/"
+    option("--exclude-results", action="append", metavar="PATTERN", help=not_kept)
     option("--code-store", metavar="URL", help="location of the code alone, instead of --storage")
     option("--name", help="name of the training (default: the script's, or the manifest's)")
     option("--image", help=f"the workers' image (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
     option("--queue", metavar="NAME", help="Kueue LocalQueue to wait in")
     option("--priority", metavar="NAME", help="Kueue WorkloadPriorityClass")
     switch("--replace", help="first delete a training with the same name")
-    switch("--resume", help="continue from the checkpoints of an earlier training with the same name")
+    switch("--resume", help="continue from the checkpoints and files of an earlier training with the same name")
     switch("--fresh", help="delete those checkpoints, and start over")
+    option("--take-over", action="store_true", help="use a storage folder that belongs to another namespace")
+    group = "if the storage's volume is not writable, open every file on it to the group of the image's user"
+    option("--set-volume-group", action="store_true", help=group)
     switch("-f", "--follow", help="stream logs and progress, exit with the result, and without storage fetch the files")
     option("--dry-run", action="store_true", help="print the manifest, and submit nothing")
     option("--list-files", action="store_true", help="print the files that would be sent, and submit nothing")
@@ -82,7 +91,10 @@ def _with_cluster(
 
         defaults = project_defaults.read(submit)
         if parser is submit:
+            asked_for_fresh = options.fresh
             project_defaults.apply(options, defaults, _without_defaults(options))
+            if options.fresh and not asked_for_fresh:
+                standard_streams.say(FRESH_BY_DEFAULT)
         else:
             project_defaults.apply(options, defaults, set(defaults) - {"namespace", "context"})
         code: int = getattr(cluster_commands, function)(options)

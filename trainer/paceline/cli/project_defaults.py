@@ -12,6 +12,7 @@ from paceline_core.errors import SpecError
 
 FILE = "pyproject.toml"
 NO_DEFAULT = ("help", "dry-run", "list-files")
+COMMAND_LINE_ONLY = ("take-over", "set-volume-group")
 
 
 def read(submit: argparse.ArgumentParser) -> dict[str, Any]:
@@ -33,6 +34,8 @@ def read(submit: argparse.ArgumentParser) -> dict[str, Any]:
     }
     defaults = {}
     for key, value in table.items():
+        if key in COMMAND_LINE_ONLY:
+            raise SpecError([f"{file}: tool.paceline.{key} can change other people's files; pass --{key} instead"])
         if key not in actions:
             close = difflib.get_close_matches(key, actions, 1)
             fix = f"did you mean {close[0]}?" if close else "see `paceline submit --help`"

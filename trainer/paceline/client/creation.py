@@ -6,12 +6,23 @@ import secrets
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from copy import deepcopy
+from typing import Literal
 
-from paceline.client import code_delivery, code_upload, pod_settings, results, storage
+from paceline.client import (
+    code_delivery,
+    code_upload,
+    folder_owner,
+    operator_check,
+    pod_settings,
+    results,
+    shared_claims,
+    storage,
+)
 from paceline.client.api import TRAININGS, Api, Object
+from paceline.client.folder_owner import Owner
 from paceline.client.kubectl import KubectlError
 from paceline.client.storage import Location, Storage
-from paceline.client.submission import Submission
+from paceline.client.submission import CLAIMS, Submission
 from paceline.client.training_info import SUBMITTER, TrainingInfo
 from paceline_core.checkpoint_policy import Resume
 from paceline_core.errors import SpecError
@@ -21,7 +32,8 @@ CODE_FOLDER = "code"  # In the training's folder of its storage.
 NOTHING_KEPT = (
     "warning: nothing that this training writes will be kept; add --storage pvc://CLAIM or s3://BUCKET, or --follow"
 )
-NAMES = {"secrets": "Secret", "persistentvolumeclaims": "volume claim", "serviceaccounts": "service account"}
+RESULTS_OPEN = "despite --fresh, a training that resumes may get the files of an earlier one"
+NAMES = {"secrets": "Secret", CLAIMS: "volume claim", "serviceaccounts": "service account"}
 
 
 class Creation:
@@ -37,14 +49,18 @@ class Creation:
         self._warnings = submission.warnings()
         self._stack = ExitStack()
         self._opened: dict[str, Storage] = {}
+        self._owner = Owner(namespace=api.namespace, submitter=api.user())
+        self._earlier_owners: dict[str, Owner | None] = {}  # By the URL of each folder that this training claims.
 
     def run(self, code_store: str | None, replace: bool, fresh: bool, delete: Callable[[str], object]) -> None:
         """Create the training. `delete` removes the one that it replaces, and waits for that. Raises SpecError."""
         with self._stack:
             upload = self._add_code_and_secrets(code_store)
-            existing = self._check_manifest(replace)
-            self._check_references()
+            self._check_references(code_store)
+            existing = self._check_manifest(replace, fresh)
             self._settle_checkpoints(existing, fresh)
+            earlier_results = self._open_results() if fresh else None
+            self._record_owner()
             upload()
             if not self._keeps_anything():
                 self._warnings.append(NOTHING_KEPT)
@@ -57,8 +73,10 @@ class Creation:
                 if existing is not None:
                     self._say(f"replacing {existing.description}")
                     delete(self._name)
-                if fresh and (checkpoints := self._checkpoints()) is not None:
+                if fresh and (checkpoints := self._folder("checkpoint")) is not None:
                     self._open(checkpoints).run("remove-checkpoints")
+                if earlier_results is not None:
+                    self._close_results(earlier_results)
                 self._stack.close()  # A volume that one node mounts at a time must be free for the training.
                 created = TrainingInfo(self._api.create(TRAININGS, self._document))
                 undo.pop_all()
@@ -85,25 +103,37 @@ class Creation:
         if data := pod_settings.move_to_secret(self._document, submission.private_variables, variables):
             self._secrets[variables] = data
         metadata = self._document["metadata"]
-        metadata["annotations"] = (metadata.get("annotations") or {}) | {SUBMITTER: self._api.user()}
+        metadata["annotations"] = (metadata.get("annotations") or {}) | {SUBMITTER: self._owner.submitter}
         return upload
 
-    def _check_manifest(self, replace: bool) -> TrainingInfo | None:
-        """Have the API server check the training. Return the existing one that it replaces, or None."""
+    def _check_manifest(self, replace: bool, fresh: bool) -> TrainingInfo | None:
+        """Have the API server and the operator check the training. Return the one that it replaces, or None."""
         spec = self._document["spec"]
         if not pod_settings.trainer_of(self._document).get("image"):
             raise SpecError([f"{self._name}: its workers have no image; set one in the manifest, or with --image"])
-        if spec.get("results") == {} and not self._api.may_exec():
+        if self._holds_results() and not self._api.may_exec():
             del spec["results"]
-            self._warnings.append("warning: the results cannot come back, because you may not run commands in pods")
+            self._warn("the results cannot come back, because you may not run commands in pods")
+        try:
+            existing = self._dry_run(replace)
+            deletes = fresh or existing is not None
+            if deletes or "results" in spec:
+                operator_check.check(self._api, self._document, deletes, self._warn)
+        except SpecError as error:
+            unknown = operator_check.unknown_fields(error)
+            if not unknown:
+                raise
+            if "spec.results" not in unknown or not self._holds_results():
+                raise operator_check.too_old(unknown) from None
+            del spec["results"]
+            self._warn("the results cannot come back until the cluster's Paceline is upgraded")
+            return self._check_manifest(replace, fresh)
+        return existing
+
+    def _dry_run(self, replace: bool) -> TrainingInfo | None:
         try:
             self._api.create(TRAININGS, self._document, dry_run=True)
         except KubectlError as error:
-            if 'unknown field "spec.results"' in str(error):
-                if spec.pop("results"):
-                    raise SpecError(["the cluster's Paceline is too old to keep results; upgrade its chart"]) from None
-                self._warnings.append("warning: the results cannot come back until the cluster's Paceline is upgraded")
-                return self._check_manifest(replace)
             if error.reason != "AlreadyExists":
                 raise
         else:
@@ -115,17 +145,21 @@ class Creation:
             raise SpecError([f"{taken} ({existing.summary}): choose another --name, or delete it first with --replace"])
         return existing
 
-    def _check_references(self) -> None:
-        """Raise SpecError if an object that an option names does not exist."""
-        storage_url = self._submission.storage or ""
-        for kind, name in self._submission.references:
+    def _check_references(self, code_store: str | None) -> None:
+        """Check that the objects that options name exist, and place the pods that share a claim. Raises SpecError."""
+        references = list(self._submission.references)
+        if code_store and code_store.startswith(pod_settings.VOLUME_SCHEME):
+            references.append((CLAIMS, pod_settings.VolumePath.parse(code_store).claim))
+        claims = []
+        for kind, name in dict.fromkeys(references):
             found = self._api.get(kind, name)
             if found is None:
                 where = f"there is no {NAMES[kind]} {name} in namespace {self._api.namespace}"
                 raise SpecError([f"{where}; create it, or name another"])
-            is_storage = f"{storage_url}/".startswith(f"{pod_settings.VOLUME_SCHEME}{name}/")
-            if is_storage and kind != "secrets" and "ReadWriteMany" not in found.get("spec", {}).get("accessModes", ()):
-                self._warnings.append(f"warning: {name} is not ReadWriteMany, so all pods must fit on one node")
+            if kind == CLAIMS:
+                claims.append(found)
+        for warning in shared_claims.place_together(self._document, claims):
+            self._warn(warning)
 
     def _settle_checkpoints(self, existing: TrainingInfo | None, fresh: bool) -> None:
         """Raise SpecError if the training would find earlier checkpoints, and nobody has said what to do with them."""
@@ -138,20 +172,84 @@ class Creation:
         if existing is not None and is_shared and is_training and not is_settled:
             raise SpecError([f"{existing.description} saves a checkpoint when it is replaced: {choice}"])
         if (url := self._own_folder()) is not None:  # This also checks that the storage is usable.
-            self._open(Location.of_url(url, self._submission.manifest)).run("newest-checkpoint")
+            folder = self._open(Location.of_url(url, self._submission.manifest))
+            folder.run("newest-checkpoint")
+            self._check_owner(folder, fresh)
         if not (fresh or (not is_settled and (url or is_shared))):
             return
         try:
-            location = self._checkpoints()
+            location = self._folder("checkpoint")
             step = json.loads(self._open(location, writes=False).run("newest-checkpoint")) if location else None
         except SpecError as error:
             if fresh:
                 raise
-            self._warnings.append(f"warning: the training fails if it finds earlier checkpoints ({error})")
+            self._warn(f"the training fails if it finds earlier checkpoints ({error})")
             return
-        if location is not None and step is not None and not fresh:
-            owner = f" of {existing.description}" if existing else ""
-            raise SpecError([f"{location.url} has a checkpoint{owner} at step {step}: {choice}"])
+        if location is not None and fresh:
+            self._check_owner(self._open(location), fresh)
+        elif location is not None and step is not None:
+            owner = existing.description if existing else self._earlier_owners.get(location.url)
+            whose = f" of {owner}" if owner else ""
+            raise SpecError([f"{location.url} has a checkpoint{whose} at step {step}: {choice}"])
+
+    def _check_owner(self, folder: Storage, fresh: bool) -> None:
+        """Raise SpecError if a folder belongs to another namespace, unless the user takes it over."""
+        if folder.url in self._earlier_owners:
+            return
+        takes_over = self._submission.take_over
+        fix = "choose another --name or folder, or pass --take-over if nobody else uses it any more"
+        owner = None
+        try:
+            owner = folder_owner.read(folder)
+        except SpecError as error:
+            if not takes_over:
+                unknown = f"the owner of {folder.url} is unknown ({error}); {fix}"
+                if fresh:
+                    raise SpecError([unknown]) from None
+                self._warn(unknown)
+                return
+        if owner is not None and owner != self._owner:
+            if owner.namespace != self._owner.namespace and not takes_over:
+                raise SpecError([f"{folder.url} belongs to {owner}; {fix}"])
+            self._warn(f"{folder.url} was last used by {owner}")
+        self._earlier_owners[folder.url] = owner
+
+    def _record_owner(self) -> None:
+        for url, earlier in self._earlier_owners.items():
+            try:
+                if earlier != self._owner:
+                    folder_owner.write(self._opened[url], self._owner)
+            except SpecError as error:
+                self._warn(f"the folder's owner could not be recorded ({error})")
+
+    def _open_results(self) -> Storage | None:
+        """Return the training's folder under `results.to`, or None if there is none that the client can reach."""
+        try:
+            if (location := self._folder("results")) is None:
+                return None
+            is_checked = location.url in self._earlier_owners
+            folder = self._open(location, writes=False)
+            if not is_checked:
+                folder.run("newest-checkpoint")  # The manifest's own store may be open only to the pods.
+        except SpecError as error:
+            self._warn(f"{RESULTS_OPEN} ({error})")
+            return None
+        self._check_owner(folder, fresh=True)
+        return folder
+
+    def _close_results(self, folder: Storage) -> None:
+        try:
+            with suppress(storage.OldImage):  # Such an image restores no files.
+                folder.run("close-results")
+        except SpecError as error:
+            self._say(f"warning: {RESULTS_OPEN} ({error})")
+
+    def _warn(self, text: str) -> None:
+        self._warnings.append(f"warning: {text}")
+
+    def _holds_results(self) -> bool:
+        policy = self._document["spec"].get("results")
+        return policy is not None and not policy.get("to")
 
     def _keeps_anything(self) -> bool:
         spec = self._document["spec"]
@@ -161,13 +259,15 @@ class Creation:
         """Return the URL of the training's folder in the storage of --storage."""
         return self._submission.storage and f"{self._submission.storage}/{self._name}"
 
-    def _checkpoints(self) -> Location | None:
-        to = (self._document["spec"].get("checkpoint") or {}).get("to")
+    def _folder(self, policy: Literal["checkpoint", "results"]) -> Location | None:
+        """Return the training's folder under a policy's `to`, or None. Raises SpecError."""
+        to = (self._document["spec"].get(policy) or {}).get("to")
         return Location.of_folder(self._document, f"{to.rstrip('/')}/{self._name}") if to else None
 
     def _open(self, location: Location, writes: bool = True) -> Storage:
         if location.url not in self._opened:
-            self._opened[location.url] = self._stack.enter_context(storage.opened(self._api, location, writes))
+            opening = storage.opened(self._api, location, writes, set_volume_group=self._submission.set_volume_group)
+            self._opened[location.url] = self._stack.enter_context(opening)
         return self._opened[location.url]
 
     def _delete_secret(self, name: str) -> None:

@@ -90,7 +90,7 @@ def add_labels(document: Object, labels: Mapping[str, str]) -> None:
 
 def add_secret(document: Object, name: str) -> None:
     """Give the workers each key of a Secret as a variable."""
-    _extend(trainer_of(document), "envFrom", {"secretRef": {"name": name}})
+    extend(trainer_of(document), "envFrom", {"secretRef": {"name": name}})
 
 
 def set_service_account(document: Object, name: str) -> None:
@@ -121,8 +121,8 @@ def add_storage(document: Object, url: str) -> str:
     # Any Secret may hold the store's credentials. Other variables may apply only to the workers' hardware.
     own = {variable["name"] for variable in server.get("env") or ()}
     of_stores = [each for each in trainer.get("env") or () if each["name"].startswith(("AWS_", "GOOGLE_", "AZURE_"))]
-    _extend(server, "env", *deepcopy([variable for variable in of_stores if variable["name"] not in own]))
-    _extend(server, "envFrom", *deepcopy(trainer.get("envFrom") or []))
+    extend(server, "env", *deepcopy([variable for variable in of_stores if variable["name"] not in own]))
+    extend(server, "envFrom", *deepcopy(trainer.get("envFrom") or []))
     return url
 
 
@@ -155,14 +155,15 @@ def _mount(pod: Object, container: Object, claim: str, path: str, is_read_only: 
     name = volume_of_claim(pod, claim)
     if name is None:
         name = f"paceline-claim-{len(pod.get('volumes') or ())}"
-        _extend(pod, "volumes", {"name": name, "persistentVolumeClaim": {"claimName": claim}})
+        extend(pod, "volumes", {"name": name, "persistentVolumeClaim": {"claimName": claim}})
     mount = {"name": name, "mountPath": path, **({"readOnly": True} if is_read_only else {})}
     if any(other["mountPath"] == path and other != mount for other in container.get("volumeMounts") or ()):
         raise SpecError([f"two volumes would be mounted at {path}; remove one, or choose another path"])
-    _extend(container, "volumeMounts", mount)
+    extend(container, "volumeMounts", mount)
 
 
-def _extend(owner: Object, field: str, *items: Object) -> None:
+def extend(owner: Object, field: str, *items: Object) -> None:
+    """Add the items that a list field does not have yet."""
     existing = owner.get(field) or []
     if added := [item for item in items if item not in existing]:
         owner[field] = [*existing, *added]

@@ -1,20 +1,24 @@
 """Reach a training's storage from outside the cluster: an object store directly, and a volume through a pod."""
 
+import hashlib
 import io
 import re
+import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO
 
-from paceline.client import pod_settings
+from paceline.checkpoint.storage import lookup
+from paceline.client import pod_settings, shared_claims
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
 from paceline.launcher import volume_files
 from paceline.manifest.scripts import default_image
+from paceline.reports.sources import saved_reports
 from paceline_core import server_pod
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import PacelineError, SpecError
@@ -30,8 +34,29 @@ POLL_SECONDS = 0.5
 HOPELESS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
 POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSelector", "securityContext")
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
-# This opens a new volume, which belongs to root, to the group of the image's user.
+# This opens a new volume, which belongs to root, to the group of the image's user. It changes every file on it.
 NEW_VOLUME = {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}
+# These two programs are sent with the command, so that they also work in an image with an older Paceline.
+READ_FILE = 'if [ -e "$1" ]; then head -c 65536 "$1"; fi'
+CHECK_ACCESS = """
+import os, sys, tempfile
+root, folder = sys.argv[1:]
+try:
+    os.makedirs(folder, exist_ok=True)
+    tempfile.TemporaryFile(dir=folder).close()
+    print("writable")
+except PermissionError:
+    try:
+        print("used" if set(os.listdir(root)) - {"lost+found"} else "empty")
+    except PermissionError:
+        print("unknown")
+except OSError as error:
+    sys.exit(error.strerror)
+"""
+
+
+class OldImage(SpecError):
+    """The error for a command that the Paceline in a pod's image does not have."""
 
 
 @dataclass(frozen=True)
@@ -83,17 +108,56 @@ class Storage:
     def stream(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> Iterator[bytes]:
         """Run a command on a path in the location, and yield its output. Raises SpecError."""
         arguments = [command, f"{self.folder}/{path}".rstrip("/"), *more]
-        try:
+        with self._explained(command):
             if self.pod is None:
                 yield from volume_files.run(arguments, source or io.BytesIO())
-                return
-            api, pod, container = self.pod
-            words = ["exec", "-n", api.namespace, *(["-i"] if source else []), pod, "-c", container]
-            yield from api.kubectl.stream([*words, "--", *PROGRAM, *arguments], source)
+            else:
+                yield from self._exec([*PROGRAM, *arguments], source)
+
+    def read(self, name: str) -> bytes:
+        """Return the contents of a small file, which are empty if it is missing. Raises SpecError."""
+        with self._explained():
+            if self.pod is None:
+                return saved_reports.read_file(self.folder, name) or b""
+            return b"".join(self._exec(["sh", "-c", READ_FILE, "sh", f"{self.folder}/{name}"]))
+
+    def write(self, name: str, data: bytes) -> None:
+        """Write a small file atomically. Raises SpecError."""
+        if self.pod is None:
+            with self._explained():
+                lookup.place_of(self.folder).at_once().write(name, lambda path: path.write_bytes(data))
+            return
+        with tempfile.TemporaryFile() as source:
+            source.write(data)
+            source.seek(0)
+            self.run("put", name, hashlib.sha256(data).hexdigest(), source=source)
+
+    def prepare(self) -> str:
+        """Create a volume's folder and return "writable". Raises SpecError.
+
+        If permission is denied, return whether the volume is "empty", "used" or "unknown".
+        """
+        with self._explained():
+            output = b"".join(self._exec(["python", "-I", "-S", "-c", CHECK_ACCESS, MOUNT, self.folder]))
+        if not output:
+            raise SpecError([f"{self.url}: the connection to its pod broke; try again"])
+        return output.decode(errors="replace").strip()
+
+    def _exec(self, command: list[str], source: IO[bytes] | None = None) -> Iterator[bytes]:
+        assert self.pod is not None, "a volume is reached through a pod"
+        api, pod, container = self.pod
+        words = ["exec", "-n", api.namespace, *(["-i"] if source else []), pod, "-c", container]
+        return api.kubectl.stream([*words, "--", *command], source)
+
+    @contextmanager
+    def _explained(self, command: str = "") -> Iterator[None]:
+        try:
+            yield
         except (PacelineError, OSError) as error:
             cause = str(error).removeprefix("kubectl: ").replace(self.folder, self.url)
-            if command != "report" and "has no saved report" in cause:  # An older image takes any command for that.
-                cause = "the image's Paceline is too old for this; rebuild the image"
+            # The oldest images take any command for `report`.
+            if "Paceline has no command" in cause or (command != "report" and "has no saved report" in cause):
+                raise OldImage([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
             raise explained(self.url, cause) from None
 
 
@@ -104,29 +168,40 @@ def explained(url: str, cause: str) -> SpecError:
 
 
 @contextmanager
-def opened(api: Api | None, location: Location, writes: bool = False) -> Iterator[Storage]:
-    """Open a location. For a volume, start a temporary pod; if the caller `writes`, also create the folder."""
+def opened(
+    api: Api | None, location: Location, writes: bool = False, *, set_volume_group: bool = False
+) -> Iterator[Storage]:
+    """Open a location. For a volume, start a temporary pod; if the caller `writes`, also create the folder.
+
+    If that is not permitted, change the group of the whole volume: only if it is empty, or with `set_volume_group`.
+    """
     if not location.url.startswith(VOLUME_SCHEME):
         yield Storage(location.url, location.url)
         return
     assert api is not None, "a volume is in a cluster"
     place = VolumePath.parse(location.url)
-    check_claim(api, place.claim)
+    like = _placed(api, check_claim(api, place.claim), location.like)
     folder = str(MOUNT / place.path)
-    context = location.like.get("securityContext") or {}
-    # Changing a volume's group touches all of its files, so do that only if the folder cannot be written otherwise.
-    for like in (location.like, location.like | {"securityContext": NEW_VOLUME | context}):
-        with ExitStack() as stack:
-            pod = stack.enter_context(_running(api, place.claim, like))
-            if not writes or _is_writable(api, pod, folder):
-                yield Storage(location.url, folder, (api, pod, CONTAINER))
-                return
-        deadline = time.monotonic() + END_SECONDS  # The kubelet changes the group only of a volume that is not in use.
-        while api.get("pods", pod) is not None and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
-    raise SpecError(
-        [f"{location.url}: the image's user may not write there; choose another folder, or change its owner"]
-    )
+    with _running(api, place.claim, like) as pod:
+        store = Storage(location.url, folder, (api, pod, CONTAINER))
+        if not writes or (state := store.prepare()) == "writable":
+            yield store
+            return
+    denied = f"{location.url}: the image's user may not write there"
+    if state != "empty" and not set_volume_group:
+        files = "holds files" if state == "used" else "cannot be listed, so it may hold files"
+        option = "--set-volume-group, which lets that user's group read and write every file on the volume"
+        raise SpecError([f"{denied}, and the volume {files}; choose a writable folder, or pass {option}"])
+    deadline = time.monotonic() + END_SECONDS  # The kubelet changes the group only of a volume that is not in use.
+    while api.get("pods", pod) is not None and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
+    with _running(
+        api, place.claim, like | {"securityContext": NEW_VOLUME | (like.get("securityContext") or {})}
+    ) as pod:
+        store = Storage(location.url, folder, (api, pod, CONTAINER))
+        if store.prepare() != "writable":
+            raise SpecError([f"{denied}; choose another folder, or change its owner"])
+        yield store
 
 
 def check_claim(api: Api, claim: str) -> Object:
@@ -137,15 +212,15 @@ def check_claim(api: Api, claim: str) -> Object:
     return found
 
 
-def _is_writable(api: Api, pod: str, folder: str) -> bool:
-    check = ["sh", "-c", 'mkdir -p "$1" && test -w "$1"', "sh", folder]
+def _placed(api: Api, claim: Object, like: Object) -> Object:
+    """Return the pod spec with the node that the claim is attached to, if it allows no other."""
     try:
-        api.kubectl.output("exec", "-n", api.namespace, pod, "--", *check)
+        pods = api.items("pods") if shared_claims.restriction(claim) else []
     except KubectlError as error:
-        if error.reason:
+        if error.reason != "Forbidden":
             raise
-        return False
-    return True
+        return like
+    return shared_claims.beside_users(like, claim, pods)
 
 
 @contextmanager
@@ -187,7 +262,7 @@ def _pod(claim: str, like: Object) -> Object:
         "volumeMounts": [{"name": "volume", "mountPath": MOUNT}],
     }
     spec = {
-        **server_pod.only(like, POD_FIELDS),
+        **server_pod.only(like, (*POD_FIELDS, "affinity")),
         "restartPolicy": "Never",
         "automountServiceAccountToken": False,
         "securityContext": {"runAsNonRoot": user != 0, "seccompProfile": {"type": "RuntimeDefault"}, **context},

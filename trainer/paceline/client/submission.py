@@ -8,6 +8,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self
 
+from pathspec import GitIgnoreSpec
+
 from paceline import manifest
 from paceline.client import code_delivery, pod_settings
 from paceline.client.code_files import CodeFiles
@@ -33,6 +35,8 @@ class Submission:
     storage: str | None = None
     private_variables: tuple[str, ...] = ()  # Their values are sent in a Secret.
     references: tuple[tuple[str, str], ...] = ()  # The kind and name of each object that must exist.
+    set_volume_group: bool = False
+    take_over: bool = False
 
     @classmethod
     def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -93,6 +97,9 @@ class Submission:
         storage: str | None = None,
         checkpoint_every: int | timedelta | None = None,
         resume: bool = False,
+        exclude_results: Sequence[str] = (),
+        set_volume_group: bool = False,
+        take_over: bool = False,
     ) -> Self:
         """Return a copy with these settings.
 
@@ -108,7 +115,12 @@ class Submission:
             storage: pvc://CLAIM/FOLDER or an object store's URL, for code, checkpoints, reports and results.
             checkpoint_every: The steps or the time between checkpoints, or 0 for none. With `storage`, the default is
                 10 minutes if the script can have checkpoints.
-            resume: Continue from the checkpoints of an earlier training with this name.
+            resume: Continue from the checkpoints and files of an earlier training with this name.
+            exclude_results: Patterns, as in .gitignore, of files in the working directory that are not kept. They need
+                `storage`, or an earlier call of `with_held_results`.
+            set_volume_group: If the image's user cannot write to the volume of the storage or the code, let its group
+                read and write every file on that volume.
+            take_over: Use the training's folder in the storage even if it belongs to another namespace.
         """
         document = deepcopy(self.manifest)
         if name is not None:
@@ -130,8 +142,16 @@ class Submission:
         if url is not None and url.startswith(VOLUME_SCHEME):
             references.append((CLAIMS, VolumePath.parse(url).claim))
         _add_storage(document, url, storage is not None, checkpoint_every, resume)
+        _exclude_results(document, exclude_results)
         validation.training(document)
-        return replace(self, manifest=document, storage=url, references=tuple(dict.fromkeys(references)))
+        return replace(
+            self,
+            manifest=document,
+            storage=url,
+            references=tuple(dict.fromkeys(references)),
+            set_volume_group=self.set_volume_group or set_volume_group,
+            take_over=self.take_over or take_over,
+        )
 
     def with_held_results(self) -> Self:
         """Return a copy whose pods wait for `Client.download` to fetch their results, unless it has storage."""
@@ -156,16 +176,31 @@ def _add_storage(
     spec = document["spec"]
     to = None if url is None else pod_settings.add_storage(document, url)
     if to is not None:
-        spec["results"] = {"to": to}
+        spec["results"] = (spec.get("results") or {}) | {"to": to}
     if is_new or every is not None:
         scripts.add_checkpoints(document, to, every)
     has_location = bool((spec.get("checkpoint") or {}).get("to"))
     if every and not has_location:
         raise SpecError(["--checkpoint-every needs a place for the checkpoints; also give --storage"])
-    if resume and not has_location:
-        raise SpecError(["--resume needs checkpoints; give the earlier training's --storage"])
-    if resume:
+    if resume and has_location:
         spec["checkpoint"]["resume"] = str(Resume.AUTO)
+    elif resume and (spec.get("results") or {}).get("to"):
+        spec["results"]["resume"] = True
+    elif resume:
+        raise SpecError(["--resume needs checkpoints or stored files; give the earlier training's --storage"])
+
+
+def _exclude_results(document: dict[str, Any], patterns: Sequence[str]) -> None:
+    results = document["spec"].get("results")
+    if not patterns:
+        return
+    if results is None:
+        raise SpecError(["--exclude-results has no effect, because no results are kept; give --storage or --follow"])
+    try:
+        GitIgnoreSpec.from_lines(patterns)
+    except ValueError as error:
+        raise SpecError([f"--exclude-results: {error}; correct that pattern"]) from None
+    results["exclude"] = [*(results.get("exclude") or ()), *patterns]
 
 
 def _check_script(trainer: dict[str, Any], files: CodeFiles) -> None:

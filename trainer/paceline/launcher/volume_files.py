@@ -28,7 +28,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         sys.stdout.buffer.writelines(run(arguments, sys.stdin.buffer))
     except PermissionError as error:
-        print(f"{error.strerror}: use the same runAsUser as the training, or set fsGroup", file=sys.stderr)
+        print(f"{error.strerror}: use the same runAsUser as the training", file=sys.stderr)
         return 1
     except (PacelineError, OSError) as error:
         print(error, file=sys.stderr)
@@ -49,11 +49,13 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
             yield json.dumps(next((step_of(each.name) for each in location.complete()), None)).encode()
         case ["remove-checkpoints", training]:
             _remove_checkpoints(lookup.place_of(training))
+        case ["close-results", training]:
+            result_files.close_run(training)
         case ["find-results", training, *uid]:
-            yield result_files.find(training, *uid).model_dump_json().encode()
+            yield result_files.encode(result_files.find(training, *uid))
         case ["read-index", results, pod]:
             index = result_files.read_index(results, pod)
-            yield b"" if index is None else index.model_dump_json().encode()
+            yield b"" if index is None else result_files.encode(index)
         case ["read-results", results]:
             for path, size in json.load(source).items():
                 yield from result_files.contents(results, path, size)
