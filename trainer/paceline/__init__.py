@@ -70,7 +70,9 @@ __all__ = [
     "no_sync",
     "prefetch",
     "rank",
+    "replaying",
     "report",
+    "run_id",
     "shard",
     "state",
     "steps",
@@ -250,6 +252,36 @@ def completed_steps() -> int:
     """
     training = _training()
     return training.completed_steps() if training else 0
+
+
+def run_id() -> str:
+    """Return 32 hexadecimal digits that are the same on all workers, and after restarts and resumes.
+
+    Use it to continue one run in an experiment tracker. It works from the script's first line, and is also in the
+    environment variable `PACELINE_RUN_ID`. A standalone run without that variable gets a random ID.
+
+    Example:
+        writer = SummaryWriter(f"logs/{paceline.run_id()}")
+    """
+    from paceline_core.launch import RUN_ID
+
+    return os.environ.get(RUN_ID) or _fallback_run_id()
+
+
+def replaying() -> bool:
+    """Return True while the script repeats work that the training has already done, and should not log it.
+
+    That is the case in the steps that a replacement worker replays, before and after `optimizer.step()`, and until a
+    resumed script reaches its data position. Their losses come from newer weights. The steps that a full restart
+    trains again after its checkpoint are not replayed. The result differs between workers, so never skip a step,
+    `mean` or `all_gather` because of it.
+
+    Example:
+        if paceline.rank() == 0 and not paceline.replaying():
+            writer.add_scalar("loss", loss.item(), step)
+    """
+    training = _training()
+    return training is not None and training.resume.is_repeating
 
 
 def rank() -> int:
@@ -447,6 +479,17 @@ def report(**values: Any) -> None:
     training = _training()
     if training:
         training.report(values)
+
+
+@cache
+def _fallback_run_id() -> str:
+    launch = _launch()
+    if launch is None:
+        return os.urandom(16).hex()
+    from paceline.terminal import script_warnings
+
+    script_warnings.warn("the operator sets no run ID, so paceline.run_id() changes in a restart; upgrade the operator")
+    return launch.training_id
 
 
 @cache

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from paceline.checkpoint.manifest import SHARDED, WHOLE, WITH_TABLES, Manifest, StoredFile
+from paceline.checkpoint.manifest import RUN_ID_KEY, SHARDED, WHOLE, WITH_TABLES, Manifest, StoredFile
 from paceline.checkpoint.part_report import SHARD, TABLES_KIND, PartReport, check_file
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
@@ -322,7 +322,7 @@ def new_manifest(
         saved=time.time(),
         shards=parts,
         workers=launch.world_size,
-        store=store,
+        store={**store, RUN_ID_KEY: launch.run_id} if launch.run_id else store,
         files=tuple(files),
         format=_format(files),
     )

@@ -32,6 +32,7 @@ WHOLE = 1
 SHARDED = 2
 WITH_TABLES = 3
 FORMAT = WITH_TABLES  # The newest format that this release reads.
+RUN_ID_KEY = "run-id"  # In `store`, where older releases accept any key.
 CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
@@ -73,6 +74,12 @@ class Manifest:
     def nbytes(self) -> int:
         """Return the total size of the files, in bytes."""
         return sum(file.nbytes for file in self.files)
+
+    @property
+    def run_id(self) -> str | None:
+        """Return the ID of the run that saved the checkpoint, if it has a valid one. Scripts use it in paths."""
+        text = self.store.get(RUN_ID_KEY, "")
+        return text if re.fullmatch("[0-9a-f]{32}", text) else None
 
     def to_text(self) -> str:
         """Return the text to store, including its checksum."""

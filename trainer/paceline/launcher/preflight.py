@@ -2,6 +2,7 @@
 
 import os
 import re
+import secrets
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -47,6 +48,7 @@ class Request:
     needs_dry_runs: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
     timeouts: Timeouts = field(default_factory=Timeouts)
     extra: Mapping[str, str] = field(default_factory=dict)  # More variables for every process.
+    run_id: str = field(default_factory=lambda: secrets.token_hex(16))
 
     @property
     def container(self) -> Container:

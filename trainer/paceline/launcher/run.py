@@ -5,6 +5,7 @@ The restart policy for killed processes is in paceline/launcher/restarts.py.
 
 import secrets
 import shutil
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,9 @@ BAD_INPUT = 2
 def run(request: Request, display: Display) -> int:
     """Run a training and return the exit code. Raises SpecError if it cannot start."""
     check(request)
+    saved = request.resume.manifest() if request.resume else None
+    if saved and saved.run_id:
+        request = replace(request, run_id=saved.run_id)
     _make_folder(request)
     with private_writing.owner_only() as umask:
         try:

@@ -246,6 +246,7 @@ class RunProcesses:
             self.spec,
             tuple(f"{ports.HOST}:{self.ports[LISTEN, server]}" for server in self._listeners),
             incarnation=self._incarnations[name],
+            run_id=request.run_id,
             in_place=role is Role.COORDINATOR and self._incarnations[name] > 0,
             replaced=self.spec.replaces_alone and self.spec.run_policy.backoff_limit > 0,
             listen=f"fd:{listener.fileno()}" if listener else "127.0.0.1:0",

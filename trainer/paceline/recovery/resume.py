@@ -81,6 +81,7 @@ class Resume:
         self.snapshot: WorkerSnapshot | None = None  # The one that this process started from.
         self._has_position = False  # The snapshot has a data position to seek to.
         self.script_counts_steps = False
+        self._follows_replayed_step = False  # The script has not asked for a batch since a replayed step.
         self._pending: PendingSnapshot | None = None
         self._data_at_step_end: DataState | None = None
         self._learning_rates = LearningRateCheck()
@@ -96,6 +97,11 @@ class Resume:
     def is_before_position(self) -> bool:
         """Return True if the script has yet to reach the snapshot's data position."""
         return self._has_position and self._phase in UNRESTORED
+
+    @property
+    def is_repeating(self) -> bool:
+        """Return True while the script repeats work that is done, including the code after the last replayed step."""
+        return self.is_before_position or self.phase is Phase.REPLAYING or self._follows_replayed_step
 
     @property
     def would_end_early(self) -> bool:
@@ -195,6 +201,7 @@ class Resume:
         if request.is_for_training and iteration is not None:
             self._warn_if_epochs_repeat(iteration)
         if request.is_for_training:
+            self._follows_replayed_step = False
             sent = self._send_pending()
             self._publish(request.stepped_groups, force=sent is not None)
             if sent is not None:
@@ -232,10 +239,16 @@ class Resume:
 
     def step_ended(self, group: int, checkpoint: int = 0, is_last: bool = False) -> None:
         """Handle the end of a step. `checkpoint` is the one that was saved after it, or 0."""
+        self._follows_replayed_step = False
         if checkpoint:
             self._pending = PendingSnapshot(self._host, checkpoint, group, is_last)
         if self._loop.step_ended(group):
             self._data_at_step_end = DataState.capture(self._script) if self._pending else None
+
+    def step_replayed(self, group: int) -> None:
+        """Handle the end of a step whose update had already been applied."""
+        self.step_ended(group)
+        self._follows_replayed_step = True
 
     def request_snapshot(self) -> None:
         """Publish a snapshot at the next step boundary."""

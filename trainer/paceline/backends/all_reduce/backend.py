@@ -254,7 +254,7 @@ class AllReduceBackend(TrainingBackend):
         self.resume.check_replay(self.launch.ordinal)
         group.count_step()
         self._member.step_replayed()
-        self.resume.step_ended(self._groups.index(group))
+        self.resume.step_replayed(self._groups.index(group))
         self._recovery.stepped(group)
         self._is_replaying = any(each.steps_to_replay for each in self._groups)
 

@@ -263,7 +263,7 @@ class ServerSession(TrainingBackend, Generic[E]):
         before = exchange.number
         self.last = exchange.step()
         self.number += exchange.number - before
-        self.resume.step_ended(exchange.group.number)
+        self.resume.step_replayed(exchange.group.number)
         self._observer.discard_step()
 
     def _check_not_trained_twice(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
