@@ -2,6 +2,10 @@
 
 from pathlib import Path
 
-RELEASES = ("f05779f", "a51ea20", "5c49047")
+RELEASES = ("f05779f", "a51ea20", "5c49047", "d6ab2bd6")
 FIXTURES = Path(__file__).with_name("fixtures")
 SCRIPTS = Path(__file__).with_name("scripts")
+
+
+def version_of(release: str) -> str:
+    return (FIXTURES / release / "version.txt").read_text().strip()

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from tests.releases import FIXTURES, RELEASES, SCRIPTS
 HERE = Path(__file__).parent
 WITHOUT_CHECKPOINTS = "f05779f"
 WITHOUT_CLIENT_AND_FRAMEWORKS = ("f05779f", "a51ea20")
+WITHOUT_SHARDS_AND_TABLES = ("f05779f", "a51ea20", "5c49047")
+WITH_RESULTS = {"Sharded": "with_shards.py", "Tables": "with_tables.py", "Straggler": "longer.py"}
 FRAMEWORKS = {"Trainer": "with_trainer.py", "Lightning": "with_lightning.py"}
 LOCAL_STEPS = {"steps": 3, "outer": {"learningRate": 0.5, "momentum": 0.5}}
 
@@ -35,17 +38,33 @@ def main(commits: list[str]) -> None:
             for script, folder in (("interfaces.py", "interfaces"), ("record_resources.py", "resources")):
                 (target / folder).mkdir(parents=True)
                 python(source, HERE / script, target / folder)
+            drop_earlier_interfaces(commit)
+            project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+            (target / "version.txt").write_text(project["version"] + "\n")
             shutil.copytree(SCRIPTS, source, dirs_exist_ok=True)
             for strategy, spec in specs(commit).items():
                 record_run(source, strategy, spec, target / "trainings" / strategy)
                 if "checkpoint" in spec:
                     record_resumed_weights(source, strategy, target / "resumed" / strategy)
+                if strategy in WITH_RESULTS:
+                    python(source, HERE / "record_results.py", "training.yaml", f"storage/{strategy}")
+            copy_files(source, "storage", target / "storage")
             if commit not in WITHOUT_CLIENT_AND_FRAMEWORKS:
-                for name in FRAMEWORKS:
+                for name in FRAMEWORKS if commit in WITHOUT_SHARDS_AND_TABLES else ():
                     record_framework(source, name, target)
                 (source / "recorded").mkdir()
                 python(source, HERE / "record_submission.py", SCRIPTS / "train.py", "recorded")
                 copy_files(source, "recorded", target / "submitted")
+
+
+def drop_earlier_interfaces(commit: str) -> None:
+    """Keep only the lines that this release adds. The tests read those of all releases."""
+    for file in (FIXTURES / commit / "interfaces").iterdir():
+        lines = set(file.read_text().splitlines(keepends=True))
+        for release in RELEASES[: RELEASES.index(commit)]:
+            for earlier in FIXTURES.glob(f"{release}/interfaces/{file.name}"):
+                lines -= set(earlier.read_text().splitlines(keepends=True))
+        file.write_text("".join(sorted(lines)))
 
 
 def specs(commit: str) -> dict[str, dict[str, Any]]:
@@ -64,12 +83,21 @@ def specs(commit: str) -> dict[str, dict[str, Any]]:
         found["Synchronous"]["checkpoint"] = {"everySteps": 8}
         found["AllReduce"]["checkpoint"] = {"everySteps": 8}
         found["LocalSteps"] = servers("LocalSteps", localSteps=LOCAL_STEPS) | {"checkpoint": {"everySteps": 3}}
+    if commit not in WITHOUT_SHARDS_AND_TABLES:  # The earlier releases cover format 1.
+        return {
+            "Asynchronous": found["Asynchronous"],
+            "Sharded": found["AllReduce"],
+            "Tables": found["Synchronous"],
+            "Straggler": {"topology": "AllReduce"},
+        }
     return found
 
 
 def record_run(source: Path, strategy: str, spec: dict[str, Any], target: Path) -> None:
-    slow = ["--slow", "worker-0=5ms", "--slow", "worker-1=20ms"]  # Makes some asynchronous gradients too stale.
-    train(source, strategy, spec, "train.py", 2, *slow)
+    # The long delay causes a finding, and the short one makes some asynchronous gradients too stale.
+    delay = "500ms" if strategy in WITH_RESULTS else "20ms"
+    slow = ["--slow", "worker-0=5ms", "--slow", f"worker-1={delay}"]
+    train(source, strategy, spec, WITH_RESULTS.get(strategy, "train.py"), 2, *slow)
     copy_files(source, strategy, target)
 
 

@@ -19,9 +19,12 @@ from tests.support.runs import manifest
 
 def record_code(script: Path, target: Path) -> None:
     submission = Submission.of_script(Script(script), code=script.parent)
-    with code_upload.packed(submission.code, submission.name, None) as code:
+    has_secrets = hasattr(code_upload, "SECRETS_BYTES")  # Since d6ab2bd6.
+    arguments = (False,) if has_secrets else (submission.name, None)
+    with code_upload.packed(submission.code, *arguments) as code:
+        archive = code.in_secrets("train-code")[0] if has_secrets else code.archive
         shutil.copyfile(code.file, target / code.file.name)
-        document = code_delivery.with_code(submission.manifest, code.archive)
+        document = code_delivery.with_code(submission.manifest, archive)
     (target / "training.json").write_text(json.dumps(document, indent=1) + "\n")
 
 

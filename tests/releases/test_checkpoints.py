@@ -8,7 +8,15 @@ from paceline import cli
 from tests.releases import FIXTURES
 from tests.releases.stored_runs import copy_run, run_again, weights
 
-STEPS_LEFT = {"Synchronous": 7, "AllReduce": 7, "LocalSteps": 6, "Trainer": 7, "Lightning": 7}
+STEPS_LEFT = {
+    "Synchronous": 7,
+    "AllReduce": 7,
+    "LocalSteps": 6,
+    "Trainer": 7,
+    "Lightning": 7,
+    "Sharded": 7,
+    "Tables": 7,
+}
 CHECKPOINTS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/resumed/*"))
 RESUMED = [pytest.param(*row, marks=[pytest.mark.sweep] * (row[1] == "Lightning")) for row in CHECKPOINTS]
 

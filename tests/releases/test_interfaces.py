@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases import FIXTURES, SCRIPTS
+import paceline
+from tests.releases import FIXTURES, RELEASES, SCRIPTS, version_of
 from tests.releases.interfaces import INTERFACES
 from tests.support.runs import Run
 from tests.trainer.conftest import run  # noqa: F401 - a fixture
@@ -23,6 +24,11 @@ def released(interface: str) -> set[str]:
 def test_no_released_interface_is_missing(interface: str) -> None:
     assert released(interface)
     assert sorted(released(interface) - set(INTERFACES[interface](ROOT))) == []
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_version_differs_from_every_release(release: str) -> None:
+    assert paceline.__version__ != version_of(release), "raise the version, or `helm upgrade` keeps the old operator"
 
 
 def test_api_script_uses_every_released_name() -> None:

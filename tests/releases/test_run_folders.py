@@ -1,5 +1,6 @@
 """Run folders of every release open in the commands that read runs."""
 
+import html
 import json
 from pathlib import Path
 
@@ -52,3 +53,13 @@ def test_trace_reads_a_released_run(stored: Path, tmp_path: Path, capsys: pytest
     processes = {event["args"]["name"]: event["pid"] for event in events if event["name"] == "process_name"}
     assert processes.keys() == {file.stem for file in (stored / "traces").iterdir()}
     assert {processes[worker] for worker in WORKERS} <= {event["pid"] for event in events if event["ph"] == "X"}
+
+
+@pytest.mark.parametrize("stored", [row for row in RUNS if row[1] == "Straggler"], indirect=True, ids="-".join)
+def test_released_findings_are_shown(stored: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    recorded = json.loads((stored / "status.json").read_text())["findings"][0]
+    shown = json.loads(output_of(capsys, "top", stored, "--output", "json"))["status"]["findings"][0]
+    for field in ("cause", "workers", "cost", "evidence", "advice"):
+        assert shown[field] == recorded[field]
+    output_of(capsys, "report", stored)
+    assert recorded["advice"] in html.unescape((stored / "report.html").read_text())
