@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+import paceline
 from tests.cluster.conftest import (
+    CHART,
     OWN_ONLY,
     ROOT,
     SETTINGS,
@@ -24,12 +26,13 @@ from tests.cluster.conftest import (
     temporary_namespace,
     wait_for,
 )
+from tests.releases import RELEASES, version_of
 from tests.support.cluster_checkpoints import NAME, as_ring, saved
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY, pytest.mark.usefixtures("released_images")]
-RELEASE = "a51ea20"
-REGISTRY = f"localhost/paceline-{RELEASE}"
-TAG = "released"
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY, pytest.mark.usefixtures("newest_images")]
+OLDEST = "a51ea20"  # The first release with checkpoints.
+NEWEST = RELEASES[-1]
+DEFAULT_PREFIX = "localhost/paceline"
 # Worker 0 slows the training to a step every two seconds, until the test creates /tmp/finish in its pod.
 SCRIPT = """
 import pathlib, time, torch, paceline
@@ -47,32 +50,44 @@ STEPS = 200
 
 
 @pytest.fixture
-def released_images(cluster: None, tmp_path: Path) -> None:
-    once(tmp_path, RELEASE, lambda: images("release", RELEASE))
+def newest_images(cluster: None, tmp_path: Path) -> None:
+    """Build the newest release's images while tests still run in parallel. The exclusive test finds them cached."""
+    once(tmp_path, NEWEST, lambda: images("release", NEWEST, DEFAULT_PREFIX, "operator", "trainer"))
+
+
+@pytest.fixture
+def oldest_trainer(cluster: None, tmp_path: Path) -> str:
+    """Build the oldest trainer image, and return its name."""
+    prefix = f"{DEFAULT_PREFIX}-{OLDEST}"
+    once(tmp_path, OLDEST, lambda: images("release", OLDEST, prefix, "trainer"))
+    return f"{prefix}/trainer:{version_of(OLDEST)}"
 
 
 @pytest.fixture
 def released_chart(cluster: None, tmp_path: Path) -> Iterator[None]:
-    """Replace the installation, including its CRD, with the released one."""
-    archive = subprocess.check_output(["git", "archive", RELEASE, "charts/paceline"], cwd=ROOT)
+    """Replace the installation, including its CRD, with the newest release under its default image names."""
+    archive = subprocess.check_output(["git", "archive", NEWEST, "charts/paceline"], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     helm("uninstall", "paceline")
     try:
         kubectl("delete", "crd", "distributedtrainings.paceline.dev")
-        image = {"repository": f"{REGISTRY}/operator", "tag": TAG}
-        install(SETTINGS | {"image": image}, chart=tmp_path / "charts/paceline")
+        install(SETTINGS, chart=tmp_path / "charts/paceline")
         yield
     finally:
         install(SETTINGS)
 
 
-def released_training() -> dict[str, Any]:
-    """Return a training with checkpoints whose servers and workers all run the released image."""
+def released_training(image: str) -> dict[str, Any]:
+    """Return a training with checkpoints whose servers and workers all run this image."""
     manifest = example(NAME)
     manifest["spec"]["workers"]["replicas"] = 2
     manifest["spec"]["checkpoint"]["everySteps"] = 2
-    container_of(manifest).update(image=f"{REGISTRY}/trainer:{TAG}", command=["python", "-c", SCRIPT])
+    container_of(manifest).update(image=image, command=["python", "-c", SCRIPT])
     return manifest
+
+
+def operator_images() -> list[str]:
+    return [pod["spec"]["containers"][0]["image"] for pod in operator_pods()]
 
 
 def pod_uids(trainings: Trainings) -> dict[str, str]:
@@ -84,10 +99,10 @@ def wait_for_a_new_checkpoint(trainings: Trainings) -> None:
     wait_for(lambda: saved(trainings) > before, "a new checkpoint")
 
 
-def replace_a_worker_and_finish(trainings: Trainings) -> None:
+def replace_a_worker_and_finish(trainings: Trainings, image: str) -> None:
     """Check that a deleted worker is replaced alone, and that the training then succeeds."""
     before = pod_uids(trainings)
-    assert {pod["spec"]["containers"][0]["image"] for pod in trainings.pods(NAME)} == {f"{REGISTRY}/trainer:{TAG}"}
+    assert {pod["spec"]["containers"][0]["image"] for pod in trainings.pods(NAME)} == {image}
     trainings.kubectl("delete", "pod", f"{NAME}-worker-1", "--wait=false")
     trainings.kubectl("exec", f"{NAME}-worker-0", "--", "touch", "/tmp/finish")
     status = trainings.wait(NAME)
@@ -97,24 +112,27 @@ def replace_a_worker_and_finish(trainings: Trainings) -> None:
 
 
 @pytest.mark.parametrize("ring", [False, pytest.param(True, marks=pytest.mark.sweep)], ids=["servers", "ring"])
-def test_released_trainer_runs_under_this_operator(trainings: Trainings, ring: bool) -> None:
+def test_released_trainer_runs_under_this_operator(trainings: Trainings, oldest_trainer: str, ring: bool) -> None:
+    manifest = released_training(oldest_trainer)
     with checkpoint_volume(trainings):
-        trainings.apply(as_ring(released_training()) if ring else released_training())
+        trainings.apply(as_ring(manifest) if ring else manifest)
         wait_for_a_new_checkpoint(trainings)
-        replace_a_worker_and_finish(trainings)
+        replace_a_worker_and_finish(trainings, oldest_trainer)
 
 
 @pytest.mark.exclusive
 def test_training_survives_upgrade_from_the_released_chart(released_chart: None) -> None:
+    trainer = f"{DEFAULT_PREFIX}/trainer:{version_of(NEWEST)}"
     with temporary_namespace("upgrade") as trainings, checkpoint_volume(trainings):
-        trainings.apply(released_training())
+        trainings.apply(released_training(trainer))
         wait_for_a_new_checkpoint(trainings)
         before = pod_uids(trainings)
+        assert operator_images() == [f"{DEFAULT_PREFIX}/operator:{version_of(NEWEST)}"]
 
-        install(SETTINGS)
+        helm("upgrade", "paceline", str(CHART), "--reset-then-reuse-values")
 
-        (operator,) = operator_pods()
-        assert operator["spec"]["containers"][0]["image"].startswith("localhost/paceline/operator:")
+        upgraded = [f"{DEFAULT_PREFIX}/operator:{paceline.__version__}"]
+        wait_for(lambda: operator_images() == upgraded, "the new operator to replace the released one")
         wait_for_a_new_checkpoint(trainings)
         assert pod_uids(trainings) == before
-        replace_a_worker_and_finish(trainings)
+        replace_a_worker_and_finish(trainings, trainer)
