@@ -43,6 +43,7 @@ from benchmarks import (
     table_training,
     transport_cost,
     watching,
+    working_directory,
 )
 
 RESULTS = Path(__file__).parents[1] / "build/benchmarks"
@@ -75,6 +76,7 @@ PARTS = {
     "saving": saving,
     "sharded": sharded,
     "download": download,
+    "working directory": working_directory,
     "replication": replication,
     "chaos": chaos,
     "recovery": recovery,

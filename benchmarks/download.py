@@ -8,9 +8,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from paceline.launcher import result_files
-from paceline.launcher.result_files import FIRST, Index
 from tests.support import s3
+from tests.support.pod_results import Pods
 
 SIZE = 2_000_000_000
 # A child's ru_maxrss starts at its parent's, so the client reports its own peak, in kB.
@@ -28,13 +27,12 @@ def rows() -> Iterator[str]:
         yield f"Not measured: {s3.NONE_HERE}"
         return
     with tempfile.TemporaryDirectory() as name, s3.running(Path(name)) as server:
-        model = Path(name, "model.bin")
+        bucket = server.bucket()
+        pod = Pods(Path(name), server.folder / bucket).start(0, workers=1)  # The server keeps objects as files.
+        model = pod.folder / "model.bin"
         with model.open("wb") as file:
             file.truncate(SIZE)
-        bucket = server.bucket()
-        location = str(server.folder / bucket / "train/results/0")  # The server keeps objects as files.
-        stored = result_files.store(location, FIRST, "files", model.name, model)
-        result_files.commit(location, FIRST, Index(workers=1, servers=0, files=(stored,)))
+        pod.ends()
         command = [sys.executable, "-c", CLIENT, "download", f"s3://{bucket}/train", "-o", f"{name}/target"]
         began = time.monotonic()
         output = subprocess.check_output(command, env=os.environ | server.environment(), text=True)

@@ -2645,10 +2645,11 @@ spec:
                     type:
                       type: string
                       description: Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint),
-                        GpuUnused (only while true), Suspended, Succeeded, Failed, Finished or Stalled (only once failed).
+                        GpuUnused (only while true), ResultsSaved (only with spec.results), Suspended, Succeeded, Failed,
+                        Finished or Stalled (only once failed).
                     status:
                       type: string
-                      description: True or False.
+                      description: True, False or Unknown.
                     observedGeneration:
                       type: integer
                       description: The metadata.generation that this condition is based on.

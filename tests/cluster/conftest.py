@@ -23,12 +23,15 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.support import s3
+
 ROOT = Path(__file__).parents[2]
 SCRIPT = Path(__file__).with_name("cluster")
 IMAGES_SCRIPT = Path(__file__).with_name("images")
 CHART = ROOT / "charts/paceline"
 HOME = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"))
 IMAGE = "localhost/paceline/trainer:0.2.0"
+NODE = "10.200.0.2"  # The address of the test cluster's node, in its own network namespace.
 SYSTEM = "paceline-system"
 OWN = "KUBECONFIG" not in os.environ
 SETTINGS = {"operator": {"pollSeconds": 1, "forceDeleteSeconds": 3}}
@@ -258,6 +261,28 @@ def _volume(name: str, folder: str) -> dict[str, Any]:
 def trainings(cluster: None, request: pytest.FixtureRequest) -> Iterator[Trainings]:
     with temporary_namespace(request.node.name.removeprefix("test_")) as created:
         yield created
+
+
+@pytest.fixture
+def store(trainings: Trainings, tmp_path: Path) -> Iterator[dict[str, str]]:
+    """The variables of an S3 server with the bucket `team`, which are also in the Secret s3-credentials."""
+    if not s3.PROGRAM.exists():
+        pytest.skip(s3.NONE_HERE)
+    for folder in ("objects/team", "about"):
+        (tmp_path / folder).mkdir(parents=True)
+    port = 20000 + secrets.randbelow(10000)  # Below the node ports and the ephemeral ones.
+    server = [str(s3.PROGRAM), "--port", f"{NODE}:{port}", "--access", s3.ACCESS, "--secret", s3.SECRET, "--quiet"]
+    command = inside(*server, "posix", "--sidecar", str(tmp_path / "about"), str(tmp_path / "objects"))
+    variables = s3.S3Server(tmp_path / "objects", f"http://{NODE}:{port}").environment()
+    literals = [f"--from-literal={name}={value}" for name, value in variables.items()]
+    trainings.kubectl("create", "secret", "generic", "s3-credentials", *literals)
+    with subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL) as process:
+        try:
+            connect = inside("bash", "-c", f": </dev/tcp/{NODE}/{port}")
+            wait_for(lambda: subprocess.run(connect, capture_output=True).returncode == 0, "the S3 server")
+            yield variables
+        finally:
+            os.killpg(process.pid, signal.SIGTERM)
 
 
 def paced(seconds: float = 0.03) -> str:

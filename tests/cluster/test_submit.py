@@ -3,12 +3,9 @@
 import json
 import os
 import re
-import secrets
 import shlex
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,11 +25,9 @@ from tests.cluster.conftest import (
     training,
     wait_for,
 )
-from tests.support import s3
 from tests.support.wheels import write_requirements
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-NODE = "10.200.0.2"  # The address of the test cluster's node, in its own network namespace.
 PAGE = (ROOT / "docs/submit.md").read_text()
 # Each sample is added to the weight exactly once, so the result shows a lost or a repeated step.
 SCRIPT = """
@@ -131,28 +126,6 @@ def test_submit_follow_and_replace_a_project_folder(trainings: Trainings, user: 
     assert re.search(r"train +Succeeded +1/1 +5 ", user.paceline("list"))
     wait_for(lambda: first[0] not in code_secrets(trainings), "the first code to go with its training")
     assert len(code_secrets(trainings)) == 1
-
-
-@pytest.fixture
-def store(trainings: Trainings, tmp_path: Path) -> Iterator[dict[str, str]]:
-    """The variables of an S3 server with the bucket `team`, which are also in the Secret s3-credentials."""
-    if not s3.PROGRAM.exists():
-        pytest.skip(s3.NONE_HERE)
-    for folder in ("objects/team", "about"):
-        (tmp_path / folder).mkdir(parents=True)
-    port = 20000 + secrets.randbelow(10000)  # Below the node ports and the ephemeral ones.
-    server = [str(s3.PROGRAM), "--port", f"{NODE}:{port}", "--access", s3.ACCESS, "--secret", s3.SECRET, "--quiet"]
-    command = inside(*server, "posix", "--sidecar", str(tmp_path / "about"), str(tmp_path / "objects"))
-    variables = s3.S3Server(tmp_path / "objects", f"http://{NODE}:{port}").environment()
-    literals = [f"--from-literal={name}={value}" for name, value in variables.items()]
-    trainings.kubectl("create", "secret", "generic", "s3-credentials", *literals)
-    with subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL) as process:
-        try:
-            connect = inside("bash", "-c", f": </dev/tcp/{NODE}/{port}")
-            wait_for(lambda: subprocess.run(connect, capture_output=True).returncode == 0, "the S3 server")
-            yield variables
-        finally:
-            os.killpg(process.pid, signal.SIGTERM)
 
 
 def page_commands() -> list[str]:
@@ -258,7 +231,7 @@ def test_script_under_a_quota_on_limits_fails_with_its_exception(trainings: Trai
     trainings.kubectl("create", "quota", "team", "--hard=limits.cpu=10,limits.memory=10Gi")
     wait_for(lambda: "limits.cpu" in trainings.kubectl("get", "quota", "-o", "jsonpath={..used}"), "the quota's usage")
     (user.folder / "train.py").write_text(
-        "import os, time\nif os.environ['RANK'] == '1':\n    import no_such_module\ntime.sleep(600)"
+        "import os, time\nopen('log-' + os.environ['RANK'], 'w').close()\nif os.environ['RANK'] == '1':\n    import no_such_module\ntime.sleep(600)"
     )
     (user.folder / "table.bin").write_bytes(os.urandom(10_000_000))
     manifest = yaml.safe_load(
@@ -268,6 +241,7 @@ def test_script_under_a_quota_on_limits_fails_with_its_exception(trainings: Trai
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
     output = user.paceline("submit training.yaml --code . --follow", code=1)
     assert "Failed: worker-1 ended with exit code 1: ModuleNotFoundError: No module named 'no_such_module'" in output
+    assert list(user.folder.glob("runs/train-*/log-1")), output
     assert "import no_such_module" in user.paceline("logs train")
     output = user.paceline(
         "submit train.py --name typo --cpus 300m --memory 1Gi --image 'Not:An:Image' --follow", code=1

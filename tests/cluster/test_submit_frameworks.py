@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 import yaml
+from safetensors.numpy import load_file
 
 from tests.cluster.conftest import OWN_ONLY, ROOT, checkpoint_volume, training, wait_for
 from tests.cluster.test_submit import a_user
@@ -25,14 +26,21 @@ model = GPT2LMHeadModel(GPT2Config(vocab_size=128, n_positions=8, n_embd=8, n_la
 
 class AwaitTheKill(TrainerCallback):
     def on_step_end(self, arguments, state, control, **_):
-        if not os.path.exists("/data/killed"):
-            time.sleep(0.5)
+        if state.global_step > 8 and not os.path.exists("/data/killed"):
+            time.sleep(2)
+
+def score(_):
+    # The second evaluation is the best.
+    print("step", trainer.state.global_step, "has the sum", model.lm_head.weight.double().sum().item())
+    return {"score": float(trainer.state.global_step == 8)}
 
 arguments = TrainingArguments(
-    "out", per_device_train_batch_size=1, max_steps=200, use_cpu=True, save_strategy="no", report_to=[]
+    "out", per_device_train_batch_size=1, max_steps=40, use_cpu=True, report_to=[], learning_rate=0.01,
+    eval_strategy="steps", eval_steps=4, save_steps=4, save_total_limit=2, disable_tqdm=True,
+    load_best_model_at_end=True, metric_for_best_model="score",
 )
 rows = [{"input_ids": row, "labels": row} for row in tokens]
-trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[AwaitTheKill()])
+trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows[:2], compute_metrics=score, callbacks=[AwaitTheKill()])
 trainer.train()
 trainer.save_model("model")
 """
@@ -70,10 +78,10 @@ def test_readme_commands_work_in_the_clone(user):
     assert (results / "weights.safetensors").exists()
 
 
-@pytest.mark.sweep
-def test_trainer_script_loses_a_worker_and_its_model_is_downloaded(trainings, user, tmp_path):
-    from transformers import GPT2LMHeadModel
-
+@pytest.mark.parametrize("in_s3", [True, pytest.param(False, marks=pytest.mark.sweep)], ids=["s3", "volume"])
+def test_trainer_loses_worker_0_and_its_best_model_is_downloaded(trainings, user, tmp_path, store, in_s3):
+    user.variables |= store
+    storage = "s3://team --secret s3-credentials" if in_s3 else "pvc://checkpoints --set-volume-group"
     (user.folder / "train.py").write_text(TRAINER)
     trainings.kubectl("create", "secret", "generic", "hf-token", f"--from-literal=HF_TOKEN={TOKEN}")
     viewer = a_user(trainings, tmp_path, "carol", "--clusterrole=view")
@@ -82,22 +90,24 @@ def test_trainer_script_loses_a_worker_and_its_model_is_downloaded(trainings, us
     with checkpoint_volume(trainings) as data:
         (data / "text").write_text("the quick brown " * 40)
         (data / "text").chmod(0o644)
-        user.paceline(
-            f"submit train.py --storage pvc://checkpoints --secret hf-token --volume checkpoints:/data {variables}"
-        )
-        wait_for(lambda: trainings.status("train").get("step", 0) > 1, "two steps")
+        user.paceline(f"submit train.py --storage {storage} --secret hf-token --volume checkpoints:/data {variables}")
+        wait_for(lambda: trainings.status("train").get("step", 0) > 8, "the best evaluation")
+        (best,) = re.findall(r"step 8 has the sum (\S+)", trainings.kubectl("logs", "train-worker-0"))
         kinds = "all,distributedtrainings,configmaps,events,persistentvolumeclaims,serviceaccounts"
         visible = viewer.run("kubectl", "get", kinds, "-o", "json")
         assert "WANDB_API_KEY" in visible
         assert TOKEN not in visible
-        trainings.kubectl("delete", "pod", "train-worker-1", "--grace-period=0", "--force")
+        trainings.kubectl("delete", "pod", "train-worker-0")
         (data / "killed").touch()
         assert "download the results with: " in user.paceline("logs train --follow")
-        assert trainings.status("train")["failures"][0]["replica"] == "worker-1"
+        assert trainings.status("train")["failures"][0]["replica"] == "worker-0"
         user.paceline("delete train")
         user.paceline("download train -o results")
-    model, loading = GPT2LMHeadModel.from_pretrained(user.folder / "results/model", output_loading_info=True)
-    assert (model.config.n_embd, list(loading["missing_keys"])) == (8, [])
+    for name in ("model/model.safetensors", "weights.safetensors"):
+        weight = load_file(user.folder / "results" / name)["transformer.wte.weight"]
+        assert weight.sum(dtype="float64") == pytest.approx(float(best), abs=1e-9)
+    kept = {path.parent.name for path in user.folder.glob("results/out/*/model.safetensors")}
+    assert kept == {"checkpoint-8", "checkpoint-40"}
 
 
 def test_unmodified_script_under_torchrun_hangs_and_is_named(trainings, user):

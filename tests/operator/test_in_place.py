@@ -122,6 +122,21 @@ def test_pods_are_recreated_if_a_script_cannot_start_again_in_its_pod() -> None:
     restart_all(scene)
     scene.exits("worker-2", 1, {"kind": "FileExistsError", "message": "out"})
     assert names(settle(scene)) == ["ps-0", "worker-0", "worker-1", "worker-2"]
+    assert scene.state.restarts == 1, "one fault counts once"
+
+
+@pytest.mark.parametrize(
+    ("kind", "message", "recreated"),
+    [
+        ("AcceleratorError", "CUDA error: uncorrectable ECC error encountered", ["worker-1"]),
+        ("RuntimeError", "CUDA error: unspecified launch failure", ["worker-1"]),
+        ("DistBackendError", "ncclUnhandledCudaError: Call to CUDA function failed.", ["worker-1"]),
+        ("OutOfMemoryError", "CUDA out of memory. Tried to allocate 2.00 GiB", []),
+    ],
+)
+def test_device_error_recreates_only_its_pod(kind: str, message: str, recreated: list[str]) -> None:
+    scene = linked().exits("worker-1", 1, {"kind": kind, "message": message})
+    assert (names(settle(scene)), scene.state.restarts) == (recreated, 1)
 
 
 def test_worker_that_the_training_lost_contact_with_is_recreated() -> None:

@@ -70,6 +70,7 @@ class Exit(Message):
     code: int = Field(ge=0, le=255)
     message: str = Field(default="", max_length=4096)  # The termination message, or else the end of the output.
     was_ordered: bool = False  # They were running when the order to stop arrived.
+    needs_new_pod: bool = False  # They wrote files that would make this pod start differently from the others.
     seconds_ago: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)
 
 
@@ -78,3 +79,4 @@ class Report(Message):
 
     attempt: int
     exit: Exit | None = None
+    results: str = ""  # A results_policy.Outcome.

@@ -13,20 +13,23 @@ HELD = f"{SCRATCH}/held"  # Without `to`, a pod keeps its results here for the c
 FOLDER = "results"
 HOLD_SECONDS = 300
 HELD_BYTES = 1_000_000_000  # Per pod.
-RETRY_SECONDS = 900  # How long a pod holds its files and retries, if the last upload fails.
 CHECKPOINT_NOTE = "checkpoint"  # In SCRATCH: the step of the last checkpoint that a worker took part in.
+TOO_LARGE_NOTE = "too-large"  # In SCRATCH: the final weights exceed HELD_BYTES, and were not written.
+CONDITION = "ResultsSaved"  # In the status. Its reason is an Outcome.
 POLICY = "PACELINE_RESULTS_POLICY"  # The variable with `spec.results`, which older trainers reject in the spec.
 
 
 class Outcome(StrEnum):
     """The state of one pod's results, as the pod reports it to the operator."""
 
-    SAVING = "Saving"  # The pod is uploading them, or waits for the client.
+    TRANSFERRING = "Transferring"  # The pod restores or uploads them, or waits for the client.
     RETRYING = "UploadRetrying"
     SAVED = "Saved"  # The storage or the client has all of them.
+    POSSIBLY_INCOMPLETE = "PossiblyIncomplete"  # Saved, but an earlier pod was lost between two uploads.
     UPLOAD_FAILED = "UploadFailed"
     NOT_FETCHED = "NotFetched"
     TOO_LARGE = "TooLarge"
+    NOT_CONFIRMED = "NotConfirmed"  # The pod has succeeded without reporting any of the above.
 
 
 class Results(Strict):

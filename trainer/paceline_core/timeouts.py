@@ -23,6 +23,8 @@ class Timeouts:
     worker_exit: float = 5.0  # After a failure, the other workers are killed this long after SIGTERM.
     server_exit: float = 10.0  # The least time that the runner gives a server after SIGTERM.
     operator_return: float = 120.0  # A pod whose processes have ended waits this long for an operator that is away.
+    results_interval: float = 120.0  # With storage, a pod stores its changed files at least this often.
+    results_retry: float = 900.0  # If its last upload fails, it holds its files and retries for this long.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that passes these timeouts to another process, or nothing for the defaults."""

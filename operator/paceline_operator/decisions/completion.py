@@ -1,7 +1,9 @@
 """Complete a training once all scripts have succeeded, and clean up afterwards. Pure."""
 
+from dataclasses import replace
+
 from paceline_core.run_policy import CleanPodPolicy
-from paceline_operator.decisions import failure_policy, training_answer
+from paceline_operator.decisions import failure_policy, in_place, training_answer
 from paceline_operator.decisions.decision import REQUEUE_SECONDS, Decision, Observed, clear, finish, soonest
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.objects import pod_templates
@@ -77,12 +79,14 @@ def clean_up(observed: Observed) -> Decision:
     policy = observed.spec.run_policy
     state = observed.state
     assert state.completion is not None, "a result has a time"
-    ttl = policy.ttl_seconds_after_finished
+    spared, orders = in_place.stop_for_results(observed, observed.pods)
+    ttl = None if spared else policy.ttl_seconds_after_finished
     if ttl is not None and observed.now >= state.completion + ttl:
         return Decision(state, remove=True)
     match policy.clean_pod_policy:
         case CleanPodPolicy.NONE:
             over = []
+            orders = ()
         case CleanPodPolicy.ALL:
             over = list(observed.pods)
         # Keep finished workers for their logs, and also the failed servers of a failed training.
@@ -92,5 +96,7 @@ def clean_up(observed: Observed) -> Decision:
             over = [
                 p for p in observed.pods if p.runs or (p.waits and is_late) or not (p.is_worker or p.phase in stays)
             ]
-    cleared = soonest(clear(observed, over), REQUEUE_SECONDS if any(p.waits for p in observed.pods) else None)
+    uids = {p.uid for p in spared}
+    cleared = replace(clear(observed, [p for p in over if p.uid not in uids]), stop=orders)
+    cleared = soonest(cleared, REQUEUE_SECONDS if spared or any(p.waits for p in observed.pods) else None)
     return soonest(cleared, None if ttl is None else state.completion + ttl - observed.now)

@@ -113,7 +113,7 @@ def _restart(observed: Observed) -> Decision:
     if workers_are_done(begun := observed.as_started) and begun.servers_ended:
         return complete(begun)
     kept, others = in_place.split(observed, observed.pods, observed.state.attempt)
-    if others or not all(p.waits for p in kept):
+    if others or not all(p.waits and not observed.is_transferring(p) for p in kept):
         return replace(clear(observed, others), stop=in_place.to_stop(observed, kept), requeue_after=REQUEUE_SECONDS)
     wait = observed.state.delays[TRAINING].left(observed.now)
     if wait > 0:

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
+from paceline_core.results_policy import Outcome
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
@@ -13,6 +14,7 @@ from paceline_operator.decisions.persisted_state import PersistedState
 COORDINATOR = f"{Role.COORDINATOR}-0"
 SIGNALLED = 128  # A higher exit code means that a signal killed the process.
 UNNEEDED_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
+TRANSFER_SECONDS = 3600.0  # The longest that a pod can delay its deletion or a restart by transferring its results.
 REQUEUE_SECONDS = 5.0  # Requeue interval while pods are starting, slow to exit or terminating.
 
 
@@ -64,6 +66,11 @@ class Observed:
     def current(self) -> list[Pod]:
         """Return the pods of the current attempt."""
         return [p for p in self.pods if p.attempt == self.state.attempt]
+
+    def is_transferring(self, pod: Pod) -> bool:
+        """Return True if the pod restores or stores its results, or holds them for the client."""
+        is_busy = pod.results in (Outcome.TRANSFERRING, Outcome.RETRYING) and pod.uid in self.linked
+        return is_busy and self.now < pod.results_since + TRANSFER_SECONDS
 
     def replaces_alone(self, role: Role, ordinal: int) -> bool:
         """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
@@ -187,9 +194,12 @@ def finish(observed: Observed, result: str, reason: str, message: str) -> Decisi
 
 
 def clear(observed: Observed, pods: Sequence[Pod]) -> Decision:
-    """Return a decision that deletes these pods. Overdue ones are force-deleted, unless only a finalizer holds them."""
+    """Return a decision that deletes these pods, each once it has transferred its results.
+
+    Overdue ones are force-deleted, unless only a finalizer holds them.
+    """
     kill = tuple(p for p in pods if _is_overdue(observed, p) and not p.finalizers)
-    delete = tuple(p for p in pods if p.terminating is None)
+    delete = tuple(p for p in pods if p.terminating is None and not observed.is_transferring(p))
     return Decision(observed.state, delete=delete, kill=kill, requeue_after=REQUEUE_SECONDS if pods else None)
 
 

@@ -96,6 +96,8 @@ def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Dec
     replaced_at = max((f.time for f in observed.state.failures if f.attempt == attempt), default=None)
     if not alone:
         cause = behind if cause.victim and behind is not None else _after_loss(observed, cause, replaced_at)
+        if observed.state.trained and not observed.state.joined and in_place.has_failed_again(pod):
+            cause = replace(cause, counted=False)  # Keeping the pods may be the cause. A failure in new ones counts.
         return _record(observed, [_failure(observed, TRAINING, pod, cause)], cause.permanent)
     others = [(p, c) for p, c in failed if p is not pod and not c.permanent and _is_replaced_alone(observed, p, c)]
     replaced_at = replaced_at if cause.victim else observed.now

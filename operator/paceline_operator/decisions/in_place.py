@@ -5,7 +5,7 @@ has just started can continue from any of them.
 
 1. Its processes fail, or are ordered to stop. The entrypoint kills what is left of them, reports their end, and waits.
    All other decisions see a pod that has ended.
-2. Once every pod waits or is gone, the next attempt is recorded.
+2. Once every pod has stored its files and waits, or is gone, the next attempt is recorded.
 3. One write orders the pod to start that attempt, and changes its attempt label. It is pending until it reports that.
 
 A pod that drops out at any stage is deleted and created again.
@@ -49,6 +49,8 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
         return pod
     if report.attempt < pod.attempt:
         return replace(pod, phase="Pending", ready=False, is_restarting=True)
+    if report.results:
+        pod = replace(pod, results=report.results, results_since=received.at)
     if report.attempt > pod.attempt or report.exit is None:
         return pod
     message = report.exit.message
@@ -64,6 +66,7 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
         taken_before=False,  # An entrypoint that is terminating exits instead of reporting.
         waits=True,
         halted=report.exit.was_ordered,
+        needs_new_pod=report.exit.needs_new_pod,
     )
 
 
@@ -80,14 +83,14 @@ def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[P
     """Return those of the pods that belong to this failed attempt and can serve the next one, and the others."""
     if observed.spec.run_policy.restart_strategy is RestartStrategy.RECREATE or observed.scales:
         return [], list(pods)
-    if attempt == observed.state.attempt and not observed.state.joined and any(map(_has_failed_again, pods)):
+    if attempt == observed.state.attempt and not observed.state.joined and any(map(has_failed_again, pods)):
         return [], list(pods)  # The script may be unable to start beside the files of its last attempt.
     avoided = bad_nodes.avoided(observed)
     kept = {p.uid for p in pods if p.attempt == attempt and p.node not in avoided and _is_healthy(observed, p)}
     return [p for p in pods if p.uid in kept], [p for p in pods if p.uid not in kept]
 
 
-def _has_failed_again(pod: Pod) -> bool:
+def has_failed_again(pod: Pod) -> bool:
     """Return True if a pod has restarted in place, and its processes have then failed by themselves."""
     has_restarted = pod.order is not None and pod.order.action is Action.START and pod.order.time is not None
     return has_restarted and pod.waits and pod.phase == "Failed" and not pod.halted
@@ -95,6 +98,8 @@ def _has_failed_again(pod: Pod) -> bool:
 
 def _is_healthy(observed: Observed, pod: Pod) -> bool:
     if pod.uid not in observed.linked or pod.terminating is not None or pod.disruption or pod.unreachable:
+        return False
+    if pod.needs_new_pod or pod_failures.has_device_error(pod):  # A pod keeps its devices, even a broken one.
         return False
     if observed.state.has_failure_of(pod):
         # If its processes still run, it was recorded as cut off, late or slow, which a restart would not cure.
@@ -131,6 +136,21 @@ def to_stop(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Pod, float],
         if not (pod.waits or is_ordered):
             orders.append((pod, grace))
     return tuple(orders)
+
+
+def stop_for_results(observed: Observed, pods: Sequence[Pod]) -> tuple[list[Pod], tuple[tuple[Pod, float], ...]]:
+    """Return the workers of a failed training that exit by themselves after saving their results, and their orders.
+
+    Deleting them would leave only the grace period for that.
+    """
+    if observed.spec.results is None or observed.state.result != "Failed":
+        return [], ()
+    grace = _grace_seconds(observed.spec, Role.WORKER)
+    is_late = observed.now > (observed.state.completion or 0.0) + grace + ORDER_SECONDS
+    linked = (p for p in pods if p.is_worker and p.uid in observed.linked and p.terminating is None)
+    spared = [p for p in linked if observed.is_transferring(p) or not is_late]
+    running = (p for p in spared if not (p.waits or observed.is_transferring(p)))
+    return spared, tuple((p, grace) for p in running if p.order is None or p.order.action is not Action.STOP)
 
 
 def _workers_may_save(observed: Observed) -> bool:

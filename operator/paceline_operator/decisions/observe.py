@@ -90,6 +90,9 @@ class Pod:
     waits: bool = False  # Its processes have ended, as `phase` and `end` describe, but its entrypoint still runs.
     halted: bool = False  # They ended because of an order to stop.
     is_restarting: bool = False  # It is pending because its entrypoint has yet to start this attempt.
+    needs_new_pod: bool = False  # Its entrypoint reports that it is unfit for another attempt.
+    results: str = ""  # The state of its results, as its running entrypoint reports it.
+    results_since: float = 0.0
 
     @property
     def run_id(self) -> str:

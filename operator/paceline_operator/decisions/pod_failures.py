@@ -21,6 +21,12 @@ FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from container
 EXCEPTION = re.compile(
     r"^(?:\[rank\d+\]: )?((?:[\w.]*(?:Error|Exception)\b|\S*python[\d.]*: can't open).*)", re.MULTILINE
 )
+# How torch, CUDA, ROCm and NCCL report a device that has failed. Running out of its memory is not among them.
+DEVICE_ERROR = re.compile(
+    r"AcceleratorError|(?:CUDA|HIP)(?: driver| unknown| runtime)? (?:error|failure)|CUDA driver initialization failed"
+    r"|UnhandledCudaError|CU(?:BLAS|DNN)_STATUS_|ECC error|No (?:CUDA|HIP) GPUs|GPU is lost|fallen off the bus",
+    re.IGNORECASE,
+)
 # Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
     "OutOfMemory": "oom",
@@ -108,6 +114,11 @@ def _exited(pod: Pod, end: End) -> FailureCause:
     quoted = f": {exceptions[-1][:SHOWN].strip().rstrip('.')}" if exceptions else ""
     message = f"{pod.replica} ended with exit code {end.code}{quoted}"
     return FailureCause("ExitCode", message, victim=end.code == ABORTED)
+
+
+def has_device_error(pod: Pod) -> bool:
+    """Return True if the pod's processes ended with an error of their accelerator."""
+    return pod.end is not None and DEVICE_ERROR.search(pod.end.message) is not None
 
 
 def _deleted(pod: Pod) -> FailureCause:

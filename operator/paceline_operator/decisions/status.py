@@ -5,9 +5,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from paceline_core import metric_series, restart_policy
+from paceline_core import metric_series, restart_policy, results_policy
 from paceline_core.diagnosis.findings import Cause
-from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, resumption
+from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, results_condition, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
@@ -16,7 +16,7 @@ from paceline_operator.decisions.persisted_state import PersistedState, text, wh
 from paceline_operator.decisions.training_answer import FindingReport, SlowWorker, Straggler, TrainingProgress
 
 Object = dict[str, Any]
-Fact = tuple[bool, str, str]  # (condition is true, reason, message)
+Fact = tuple[bool | None, str, str]  # (condition is true or None if that is unknown, reason, message)
 STRAGGLING = "Straggling"
 ADVICE = "Advice"
 QUARANTINED = "Quarantined"
@@ -28,6 +28,7 @@ CONDITIONS = (
     QUARANTINED,
     checkpoint_condition.TYPE,  # Only with spec.checkpoint.
     gpu_condition.TYPE,  # Only while it holds.
+    results_policy.CONDITION,  # Only with spec.results.
     "Suspended",
     "Succeeded",
     "Failed",
@@ -71,6 +72,8 @@ def status(
         facts[checkpoint_condition.TYPE] = checkpoint_condition.decide(report, before, volume_warning)
     if observed.spec.workers.has_devices and (unused := gpu_condition.decide(progress, before)):
         facts[gpu_condition.TYPE] = unused
+    if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
+        facts[results_policy.CONDITION] = results
     return {
         "observedGeneration": observed.generation,
         "phase": current.phase,
@@ -276,7 +279,7 @@ def _conditions(facts: Mapping[str, Fact], before: Sequence[Object], generation:
     out = []
     for name in sorted(facts, key=CONDITIONS.index):
         holds, reason, message = facts[name]
-        state = "True" if holds else "False"
+        state = "Unknown" if holds is None else "True" if holds else "False"
         same = old.get(name, {}).get("status") == state
         out.append(
             {

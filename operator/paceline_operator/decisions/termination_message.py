@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline_core import errors
 
-STARTS = ('{"kind": ', '{"summary": ')  # Anything else is the end of a log.
+STARTS = ('{"kind": ', '{"summary": ', '{"results": ')  # Anything else is the end of a log.
 LONGEST = 4096  # characters
 # A string, which may lack its end, or a structural character.
 TOKEN = re.compile(r'"(?:[^"\\]|\\u[0-9a-fA-F]{4}|\\[^u])*(?P<closed>")?|[{}\[\],]')
@@ -38,7 +38,7 @@ def _object(text: str) -> dict[str, Any] | None:
 def _completions(text: str) -> list[str]:
     """Return ways to close a cut object, best first. Only top-level text is kept in part: a cut number is wrong."""
     depth = 0
-    deepest = 2 if text.startswith(STARTS[1]) else 1  # A summary's fields are one level down.
+    deepest = 1 if text.startswith(STARTS[0]) else 2  # A summary's fields are one level down.
     completions = []
     for token in TOKEN.finditer(text):
         if token[0] in ("{", "["):

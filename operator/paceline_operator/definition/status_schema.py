@@ -31,9 +31,10 @@ def _state() -> dict[str, Schema]:
         type=_of(
             "string",
             "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
-            "GpuUnused (only while true), Suspended, Succeeded, Failed, Finished or Stalled (only once failed).",
+            "GpuUnused (only while true), ResultsSaved (only with spec.results), Suspended, Succeeded, Failed, "
+            "Finished or Stalled (only once failed).",
         ),
-        status=_of("string", "True or False."),
+        status=_of("string", "True, False or Unknown."),
         observedGeneration=_of("integer", "The metadata.generation that this condition is based on."),
         lastTransitionTime=_time("When the status last changed."),
         reason=_of("string", "Machine-readable reason for the condition's status."),

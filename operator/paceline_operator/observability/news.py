@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from paceline_core import results_policy
 from paceline_operator.decisions import checkpoint_condition, gpu_condition, status
 from paceline_operator.decisions.current_phase import STALLED
 
@@ -34,6 +35,10 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Warning", reason, message
     if (unused := gpu_condition.message(after)) and not gpu_condition.message(before):
         yield "Warning", gpu_condition.REASON, unused
+    results = _condition(after, results_policy.CONDITION)
+    is_new = results.get("reason") != _condition(before, results_policy.CONDITION).get("reason")
+    if results and results["status"] != "True" and is_new:
+        yield "Warning", results["reason"], results["message"]
     yield from _avoided_nodes(before, after)
     was = _straggler(before)
     is_now = _straggler(after)

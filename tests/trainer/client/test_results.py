@@ -2,118 +2,94 @@
 
 import json
 import os
-import threading
-from dataclasses import replace
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from paceline.client.download import STAGING, Download
+from paceline.client import waiting_pods
+from paceline.client.download import STAGING
 from paceline.client.held_results import HeldResults
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
-from paceline.launcher.pod_results import WAITING, PodResults
-from paceline.launcher.result_files import Index
-from paceline.manifest.scripts import Script
+from paceline.client.waiting_pods import WaitingPod
+from paceline.launcher import pod_results
+from paceline.launcher.held_files import WAITING
+from paceline.launcher.result_files import State
 from paceline.model import sharded_weights, weight_files
-from paceline_core import results_policy, validation
+from paceline_core import results_policy
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role
-from tests.support.trainer.ring import launch
-
-SPEC = validation.training(Script("train.py", workers=2).manifest()).spec
-
-
-def write(folder, files):
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-
-
-def contents(folder):
-    return {path.relative_to(folder).as_posix(): path.read_text() for path in folder.rglob("*") if path.is_file()}
+from paceline_core.results_policy import Outcome
+from paceline_core.timeouts import Timeouts
+from tests.support.pod_results import Pod, Pods, contents, write
+from tests.support.runs import eventually
 
 
 @pytest.fixture
-def run_pod(tmp_path):
-    """Return a function that runs a worker's pod, whose script writes these files, and returns its PodResults."""
-
-    def run(ordinal, files, weights=None, location="storage/train/results/0a"):
-        folder = tmp_path / f"pod-{ordinal}"
-        write(folder / "code", {"train.py": "", "config.json": "before"})
-        write(folder / "weights", {"weights-1.safetensors": "of an earlier training"})
-        own = {"weights": str(folder / "weights"), "termination_log": str(tmp_path / "termination")}
-        results = PodResults(
-            replace(launch(Role.WORKER, ordinal), spec=SPEC, **own), str(tmp_path / location), folder / "code"
-        )
-        write(folder / "code", files)
-        write(folder / "weights", weights or {})
-        return results
-
-    return run
+def pods(tmp_path):
+    with closing(Pods(tmp_path)) as pods:
+        yield pods
 
 
-def download(tmp_path, overwrite=False):
-    location = Location.of_url(str(tmp_path / "storage/train"))
-    return Stored(location).download(None, Target(tmp_path / "target", overwrite))
-
-
-def test_download_merges_what_the_workers_wrote(run_pod, tmp_path):
+def test_download_merges_what_the_workers_wrote(pods, tmp_path):
     first = {"config.json": "changed", "out/0": "shard", "same": "x", "log": "zero", "weights.safetensors": "own"}
     skipped = {"__pycache__/a.pyc": "", ".cache/token": "", "line\nbreak": "", ".netrc": ""}
-    assert run_pod(0, first | skipped, {"weights.safetensors": "final", "trace.json": ""}).save() == 0
-    assert run_pod(1, {"out/1": "shard", "same": "x", "log": "one", "empty": ""}).save() == 0
+    pods.start(0).writes(first | skipped, {"weights.safetensors": "final", "trace.json": ""}).ends()
+    pods.start(1).writes({"out/1": "shard", "same": "x", "log": "one", "empty": ""}).ends()
     others = {"out/1": "shard", "worker-1/log": "one", "empty": "", "paceline/weights.safetensors": "final"}
-    assert len(download(tmp_path).files) == len(first | others)
+    assert len(pods.download().files) == len(first | others)
     assert contents(tmp_path / "target") == first | others
 
 
-def test_download_joins_a_sharded_model_once_all_workers_have_saved(run_pod, tmp_path):
-    whole = torch.arange(15.0).view(3, 5)
-    pods = [run_pod(rank, {}) for rank in range(2)]
-    for rank, chunk in enumerate(whole.chunk(2, dim=1)):
+def test_download_joins_a_sharded_model_only_from_one_attempt(pods):
+    def succeed(rank, attempt, tensor):
+        pod = pods.start(rank, attempt)
         placement = sharded_weights.Placement((0, 3 * rank), (3, 5), ("embedding", "head"))
-        path = tmp_path / f"pod-{rank}/weights" / weight_files.worker_file(rank)
         metadata = sharded_weights.metadata({"embedding": placement}) | {sharded_weights.WORKERS: "2"}
-        save_file({"embedding": chunk.contiguous()}, path, metadata)
-    assert pods[0].save() == 0
-    with pytest.raises(SpecError, match="worker-1 has saved no results"):
-        download(tmp_path)
-    assert pods[1].save() == 0
-    (file,) = download(tmp_path).files
+        chunk = tensor.chunk(2, dim=1)[rank].contiguous()
+        save_file({"embedding": chunk}, pod.scratch / weight_files.worker_file(rank), metadata)
+        pod.ends()
+
+    whole = torch.arange(15.0).view(3, 5)
+    succeed(1, 0, -whole)
+    succeed(0, 1, whole)
+    assert pods.download(phase="Failed").files == []
+    succeed(1, 1, whole)
+    (file,) = pods.download().files
     torch.testing.assert_close(load_file(file), {"embedding": whole, "head": whole})
 
 
 @pytest.fixture
-def saved(run_pod, tmp_path):
+def saved(pods, tmp_path):
     """The folder with the results of two workers, of which the first wrote out/model and log."""
-    assert (run_pod(0, {"out/model": "new", "log": "text"}).save(), run_pod(1, {}).save()) == (0, 0)
+    pods.start(0).writes({"log": "text", "out/model": "new"}).ends()
+    pods.start(1).ends()
     return tmp_path / "storage/train/results/0a"
 
 
-def test_download_overwrites_only_when_asked(saved, tmp_path):
+def test_download_overwrites_only_when_asked(pods, saved, tmp_path):
     write(tmp_path / "target", {"out/model": "mine"})
     with pytest.raises(SpecError, match="already has a different out/model; choose another -o, or pass --overwrite"):
-        download(tmp_path)
+        pods.download()
     assert contents(tmp_path / "target") == {"out/model": "mine"}
-    download(tmp_path, overwrite=True)
+    pods.download(overwrite=True)
     (saved / "worker-0/files/log").unlink()  # Files that are already there are not fetched again.
-    download(tmp_path)
+    pods.download()
     assert contents(tmp_path / "target") == {"out/model": "new", "log": "text"}
 
 
 @pytest.mark.parametrize("name", ["../outside", "/outside", "a/../../outside", "link/outside", f"{STAGING}/a"])
-def test_download_writes_nothing_outside_its_target(saved, tmp_path, name):
+def test_download_writes_nothing_outside_its_target(pods, saved, tmp_path, name):
     (tmp_path / "target").mkdir()
     (tmp_path / "target/link").symlink_to(tmp_path)
     index = json.loads((saved / "worker-0.json").read_text())
     index["files"][0]["name"] = name
     (saved / "worker-0.json").write_text(json.dumps(index))
     with pytest.raises(SpecError, match=r"is not a path inside the results|leads outside"):
-        download(tmp_path, overwrite=True)
+        pods.download(overwrite=True)
     assert os.listdir(tmp_path / "target") == ["link"]
     assert not (tmp_path / "outside").exists()
 
@@ -121,58 +97,108 @@ def test_download_writes_nothing_outside_its_target(saved, tmp_path, name):
 @pytest.mark.parametrize(
     ("name", "text", "cause", "is_written"),
     [
-        ("worker-0/files/out/model", "old", "was cut off, or changed", False),
+        ("worker-0/files/out/model", "old", "was changed or deleted", False),
         ("worker-0/files/out/model", None, "was changed or deleted", False),
-        ("worker-0.json", '{"format": 2}', "is corrupt, or from a newer Paceline", False),
-        ("worker-0.json", None, "has no results", False),
+        ("worker-0/files/log", "text that grew", "was changed or deleted", True),
+        ("worker-0.json", '{"format": 3}', "is corrupt, or from a newer Paceline", False),
+        ("worker-0.json", None, "worker-0 has saved no results", False),
+        ("../latest", None, "has no results", False),
         ("worker-1.json", None, "worker-1 has saved no results", True),
     ],
 )
-def test_damaged_results_are_named(saved, tmp_path, name, text, cause, is_written):
+def test_damaged_results_are_named(pods, saved, tmp_path, name, text, cause, is_written):
     (saved / name).unlink() if text is None else (saved / name).write_text(text)
     with pytest.raises(SpecError, match=cause):
-        download(tmp_path)
+        pods.download()
     assert (tmp_path / "target/out/model").exists() is is_written
 
 
-def test_interrupted_script_saves_nothing_even_if_it_exits_with_0(run_pod, tmp_path):
-    assert run_pod(0, {"model": "half trained"}).save(was_terminated=True) == 143
-    assert not (tmp_path / "storage").exists()
+def test_download_says_which_state_it_fetched_and_keeps_each(pods, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    stored = Stored(Location.of_url(pods.url))
+    pod = pods.start(0).writes({"model": "early"}).syncs()
+    running = stored.download(None, Target(), "Running")
+    pod.writes({"model": "late"}).ends(State.FAILED)
+    failed = stored.download(None, Target(), "Failed")
+    assert running.state.endswith("UTC, while the script was running; the training is Running")
+    assert failed.state.endswith("UTC, after the script failed; the training is Failed")
+    assert [(each.folder / "model").read_text() for each in (running, failed)] == ["early", "late"]
 
 
-def test_follow_says_if_a_waiting_pod_ended_before_it_was_fetched(tmp_path):
-    held = HeldResults(None, TrainingInfo({"metadata": {"name": "train", "uid": "0a"}}), Target(tmp_path))
-    held.check_complete()
-    assert held.add_line("worker-0", WAITING)
-    with pytest.raises(SpecError, match="the results of worker-0 are lost"):
-        held.check_complete()
+def waiting(pod, attempt=0):
+    eventually((pod.scratch / f"held/{pod.launch.name}.json").exists)
+    return WaitingPod(pod.launch.name, "uid", attempt, Storage("pod", str(pod.scratch / "held")))
 
 
-def test_failed_upload_fails_the_pod(run_pod, tmp_path):
-    (tmp_path / "storage").write_text("not a folder")
-    assert run_pod(0, {"model": "x"}).save() == 1
-    assert json.loads((tmp_path / "termination").read_text())["kind"] == "ResultsNotSaved"
+def test_pod_holds_its_files_and_retries_after_a_failed_upload(pods, tmp_path, monkeypatch):
+    monkeypatch.setattr(pod_results, "RETRY_PAUSE_SECONDS", 0.1)
+    pod = pods.start(0, workers=1, timeouts=Timeouts(results_retry=120)).writes({"log": "x"}).syncs()
+    (tmp_path / "storage").rename(tmp_path / "away")
+    (tmp_path / "storage").symlink_to(os.devnull)
+    with ThreadPoolExecutor() as thread:
+        saving = thread.submit(pod.writes({"model": "y"}).ends)
+        assert contents(pods.download(uid="0a", pods=[waiting(pod)]).folder) == {"log": "x", "model": "y"}
+        (tmp_path / "repaired").symlink_to("away")
+        (tmp_path / "repaired").replace(tmp_path / "storage")
+    assert saving.result().outcome is Outcome.SAVED
 
 
-def test_pod_without_storage_holds_what_fits_until_it_is_fetched(run_pod, tmp_path, monkeypatch, capsys):
+def training(attempt=0, phase="Running"):
+    status = {"attempt": attempt, "phase": phase, "workers": {"succeeded": 1}}
+    return TrainingInfo({"metadata": {"name": "train", "uid": "0a"}, "status": status})
+
+
+@pytest.fixture
+def held(tmp_path, monkeypatch):
+    monkeypatch.setattr(WaitingPod, "is_waiting", lambda _: True)
+    return HeldResults(None, training(), Target(tmp_path / "target"))
+
+
+@pytest.fixture
+def fetch(held, tmp_path, monkeypatch):
+    """Return a function that lets a pod without storage hold these files for the client, and returns its outcome."""
+
+    def run(ordinal, attempt, files, weights=None):
+        pod = Pod(tmp_path, None, ordinal).begin(attempt).writes(files, weights)
+        with ThreadPoolExecutor() as thread:
+            holding = thread.submit(pod.results.hold, State.SUCCEEDED, 120, lambda: False)
+            monkeypatch.setattr(waiting_pods, "running", lambda *_: [waiting(pod, attempt)])
+            held.poll(training(attempt))
+        return holding.result()
+
+    return run
+
+
+def test_follow_returns_only_the_last_attempts_files(held, fetch):
+    assert {fetch(0, 0, {"model": "old"}), fetch(1, 0, {"shard": "old"}), fetch(0, 1, {"model": "new"})} == {
+        Outcome.SAVED
+    }
+    assert (contents(held.finish().folder), held.loss()) == ({"model": "new"}, "")
+
+
+def test_weights_go_first_without_storage(held, fetch, monkeypatch, capsys):
     monkeypatch.setattr(results_policy, "HELD_BYTES", 10)
-    results = run_pod(0, {"small": "x", "large": 11 * "x"}, location="results/held")
-    assert results.save() == 0
-    holding = threading.Thread(target=results.hold, args=(lambda: False,))
-    holding.start()
-    store = Storage("pod", str(tmp_path / "results/held"))
-    fetching = Download(tmp_path / "target")
-    fetching.fetch(store, "", {"worker-0": Index.model_validate_json(store.run("read-index", "", "worker-0"))})
-    assert holding.is_alive()
-    store.run("release", "", "worker-0")
-    holding.join()
-    assert fetching.finish() == [Path(tmp_path, "target/small")]
-    assert "at most 10 bytes, so these results are lost: 'large'" in capsys.readouterr().err
+    assert fetch(0, 0, {"small": "x", "data": 9 * "x"}, {"weights.safetensors": "final"}) is Outcome.TOO_LARGE
+    assert contents(held.finish().folder) == {"small": "x", "weights.safetensors": "final"}
+    assert "at most 10 bytes, so these results are lost: 'data'" in capsys.readouterr().err
 
 
-def test_pod_stops_holding_if_no_client_comes(run_pod, monkeypatch, capsys):
-    monkeypatch.setattr(results_policy, "HOLD_SECONDS", 0)
-    results = run_pod(0, {"model": "x"}, location="results/held")
-    assert results.save() == 0
-    results.hold(lambda: False)
-    assert "no client fetched the results" in capsys.readouterr().err
+def test_fetch_errors_are_counted_for_each_pod(held, tmp_path, monkeypatch):
+    write(tmp_path, {f"worker-{ordinal}.json": "cut off" for ordinal in range(4)})
+    broken = [WaitingPod(f"worker-{ordinal}", "uid", 0, Storage("pod", str(tmp_path))) for ordinal in range(4)]
+    monkeypatch.setattr(waiting_pods, "running", lambda *_: broken)
+    held.poll(training())
+    held.poll(training())
+    with pytest.raises(SpecError, match="the results of worker-3 were not fetched"):
+        held.poll(training())
+
+
+def test_follow_says_if_a_waiting_pod_ended_before_it_was_fetched(held):
+    assert held.loss() == ""
+    assert held.add_line("worker-0", WAITING)
+    assert "the results of worker-0 are lost" in held.loss()
+
+
+def test_pod_stops_holding_if_no_client_comes(tmp_path):
+    pod = Pod(tmp_path, None, 0).begin(0).writes({"model": "x"})
+    assert pod.results.hold(State.SUCCEEDED, 0, lambda: False) is Outcome.NOT_FETCHED

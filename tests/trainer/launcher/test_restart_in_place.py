@@ -20,6 +20,7 @@ from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from paceline_core.timeouts import Timeouts
 from tests.operator.builders import a_spec
+from tests.support.pod_results import contents
 from tests.support.runs import eventually
 
 UID = "0b3e5c1e"
@@ -224,6 +225,68 @@ def test_successful_process_ends_its_pod(start: Start) -> None:
     pod = start(AWAITS_GO + "true")
     assert next_report(pod.linked()) is None
     assert pod.process.wait(60) == 0
+
+
+def results_variables(tmp_path: Path, location: Path) -> dict[str, str]:
+    """Return the variables of a pod whose results are the files named *.pkl."""
+    (tmp_path / "results").mkdir()
+    own = {
+        "RESULTS": str(location),
+        "WEIGHTS": str(tmp_path / "results"),
+        "RESULTS_POLICY": '{"exclude": ["/*", "!/*.pkl"]}',
+    }
+    return {f"PACELINE_{name}": value for name, value in own.items()}
+
+
+def report_with(link: BinaryIO, matches: Callable[[Report], object]) -> Report:
+    return next(filter(matches, iter(lambda: next_report(link), None)))
+
+
+def test_files_are_stored_after_a_checkpoint_and_a_killed_write_is_set_aside(start: Start, tmp_path: Path) -> None:
+    storage = tmp_path / "storage"
+    spec = a_spec(strategy="AllReduce", checkpoint={"everySteps": 5, "to": str(storage)})
+    saves = "mkdir -p storage/digits/step-000000005; touch storage/digits/step-000000005/checkpoint.json"
+    notes = "echo $PACELINE_RUN_ID > state.pkl; echo 5 > results/checkpoint"
+    rewrites = "exec 3> state.pkl; printf ha >&3; echo 1 > next.pkl; echo 4 > results/checkpoint; exec sleep 3600"
+    variables = results_variables(tmp_path, storage / "digits/results/0a") | {"PACELINE_SPEC": json.dumps(spec)}
+    pod = start(f"{notes}; {saves}; {AWAITS_GO} {rewrites}", Timeouts(results_interval=FOREVER), **variables)
+    link = pod.connect()
+    files = "storage/digits/results/0a/worker-0/files"
+    pod.wait_for("storage/digits/results/latest")
+    (tmp_path / "go").touch()
+    pod.wait_for(f"{files}/next.pkl")
+    pod.order(Action.STOP, 0, grace=FOREVER)
+    assert report_with(link, lambda report: report.exit).results == "Transferring"
+    report_with(link, lambda report: report.results == "Saved")
+    assert contents(tmp_path / files) == {"state.pkl": "0a\n", "state.pkl.partial": "ha", "next.pkl": "1\n"}
+
+
+def test_files_are_stored_at_intervals_and_on_sigterm(start: Start, tmp_path: Path) -> None:
+    variables = results_variables(tmp_path, tmp_path / "storage/0a")
+    script = "trap 'touch last.pkl; exit 0' TERM; touch first.pkl; while :; do sleep 0.02; done"
+    pod = start(script, Timeouts(results_interval=0.1), **variables)
+    pod.wait_for("storage/0a/worker-0/files/first.pkl")
+    pod.process.terminate()
+    assert pod.process.wait(60) == TERMINATED, "an interrupted script has not succeeded"
+    index = json.loads((tmp_path / "storage/0a/worker-0.json").read_text())
+    assert (index["state"], [file["name"] for file in index["files"]]) == ("stopped", ["first.pkl", "last.pkl"])
+
+
+def test_failed_upload_fails_the_pod(start: Start, tmp_path: Path) -> None:
+    variables = results_variables(tmp_path, tmp_path / "storage/0a")
+    assert start("rm -r storage; touch storage", Timeouts(results_retry=0), **variables).process.wait(60) == 1
+    assert json.loads((tmp_path / "termination-log").read_text())["kind"] == "ResultsNotSaved"
+
+
+@pytest.mark.parametrize(("writes", "needs_new_pod"), [("touch snapshot.pkl", True), ("true", False)])
+def test_pod_without_storage_is_recreated_if_it_has_files(
+    start: Start, tmp_path: Path, writes: str, needs_new_pod: bool
+) -> None:
+    pod = start(f"{AWAITS_GO} {writes}; exit 1", **results_variables(tmp_path, tmp_path / "results/held"))
+    link = pod.connect()
+    next_report(link)
+    (tmp_path / "go").touch()
+    assert report_with(link, lambda report: report.exit).exit.needs_new_pod is needs_new_pod
 
 
 def test_pod_without_a_usable_port_runs_and_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -33,7 +33,7 @@ REFUSES_NAN = {
     "model/state_values.py",
 }  # which has a spelling of its own for it
 HASHED = {"checkpoint/commit.py"}  # a specification, which is finite
-WITHOUT_FLOATS = {"launcher/result_files.py", "launcher/volume_files.py"}  # Names, sizes and steps.
+WITHOUT_FLOATS = {"launcher/volume_files.py"}  # Names, sizes and steps.
 NOT_FINITE = [math.nan, math.inf, -math.inf]
 
 

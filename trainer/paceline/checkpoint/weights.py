@@ -22,7 +22,7 @@ from paceline.terminal import script_warnings
 from paceline.terminal.text import size_text
 from paceline_core.errors import CheckpointDamaged
 from paceline_core.launch import Launch
-from paceline_core.results_policy import HELD_BYTES, is_stored
+from paceline_core.results_policy import HELD_BYTES, TOO_LARGE_NOTE, is_stored
 
 
 def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None) -> None:
@@ -55,6 +55,7 @@ def final_folder(launch: Launch, nbytes: int) -> Path | None:
         return None
     if nbytes > HELD_BYTES and not is_stored(launch.results):
         script_warnings.warn("the final weights exceed %s, and come back only with --storage", size_text(HELD_BYTES))
+        Path(launch.weights, TOO_LARGE_NOTE).touch()
         return None
     return Path(launch.weights)
 

@@ -39,10 +39,13 @@ def download(options: argparse.Namespace) -> int:
 def summary(downloaded: Downloaded) -> str:
     """Return the line that tells where the results are."""
     count = len(downloaded.files)
+    state = f"; {downloaded.state}" if downloaded.state else ""
+    if not count and state:
+        return f"there are no files{state}"
     if not count:
         return "there are no results: the script wrote no files and no whole model, or the image's Paceline is too old"
     size = size_text(sum(path.stat().st_size for path in downloaded.files))
-    return f"{downloaded.folder}: {count:,} file{'s' * (count != 1)} ({size})"
+    return f"{downloaded.folder}: {count:,} file{'s' * (count != 1)} ({size}){state}"
 
 
 @contextmanager

@@ -9,10 +9,13 @@ from collections.abc import Sequence
 from paceline.cli import download_command
 from paceline.client import Client, TrainingInfo
 from paceline.client.held_results import HeldResults
-from paceline.client.results import Target
+from paceline.client.kubectl import KubectlError
+from paceline.client.results import Stored, Target
 from paceline.terminal import standard_streams
 from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command, printable, printable_log_line
+from paceline_core.errors import SpecError
+from paceline_core.results_policy import Outcome
 
 FAILED = 1
 LONGEST = 2000  # Characters shown per line.
@@ -38,7 +41,7 @@ def follow(
     obstacle = _Obstacle()
     training = client.get(name)
     with download_command.progress_bar() as on_progress:
-        is_held = fetches_results and training.resource["spec"].get("results") == {}
+        is_held = fetches_results and training.holds_results
         held = HeldResults(client.api, training, Target(on_progress=on_progress)) if is_held else None
 
         def on_line(replica: str, line: str) -> None:
@@ -57,7 +60,7 @@ def follow(
             fix = f"submit it again with --replace, or remove it with: {command(client, 'delete', name)}"
             _say(f"{name} cannot start: {error}; {fix}")
             return FAILED
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, KubectlError):
             _say(f"{name} continues; follow it again with: {command(client, 'logs', name)} --follow")
             if held:
                 _say(f"its results are lost unless you wait for them with: {command(client, 'download', name)}")
@@ -65,14 +68,30 @@ def follow(
         finally:
             display.end()
             downloaded = held.finish() if held else None
-    if training.phase != "Succeeded":
-        return FAILED
-    if held is not None and downloaded is not None:
-        held.check_complete()
+    has_succeeded = training.phase == "Succeeded"
+    loss = (held.loss() if held else _stored_loss(client, training)) if has_succeeded else ""
+    if downloaded is not None and (downloaded.files or (has_succeeded and not loss)):
         _say(download_command.summary(downloaded))
-    elif (training.resource["spec"].get("results") or {}).get("to"):
+    if loss:
+        _say(f"{name} has succeeded, but {loss}")
+        return FAILED
+    if training.results_condition.get("status", "True") != "True":
+        _say(f"warning: {training.results_condition['message']}")
+    if (training.resource["spec"].get("results") or {}).get("to"):
         _say(f"download the results with: {command(client, 'download', name)}")
-    return 0
+    return 0 if has_succeeded else FAILED
+
+
+def _stored_loss(client: Client, training: TrainingInfo) -> str:
+    """Describe lost results, or return "". Of the images that do not confirm theirs, some store none."""
+    if training.results_condition.get("reason") == Outcome.NOT_CONFIRMED:
+        try:
+            if stored := Stored.of(training):
+                stored.check_exists(client.api)
+        except SpecError as error:
+            if "has no results" in str(error) or "too old" in str(error):  # Anything else leaves it unknown.
+                return str(error)
+    return training.lost_results
 
 
 def command(client: Client, verb: str, name: str) -> str:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 from paceline.checkpoint.manifest import sha256
 from paceline.client.storage import Storage
-from paceline.launcher.result_files import Index, ResultFile
+from paceline.launcher.result_files import CHANGED, Index, ResultFile, State, pod_order
 from paceline.model import weight_files
 from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
+from paceline_core.results_policy import FOLDER
 
 STAGING = ".paceline-download"  # In the target. It holds finished files by their hash, so a download can be resumed.
 MERGE = "merge"  # In that folder.
@@ -25,41 +26,46 @@ OnProgress = Callable[[int, int], object]  # Called with the bytes received, and
 class Download:
     """One download. Call `fetch` for some pods at a time, and then `finish`. Both raise SpecError.
 
-    Where pods wrote different files under one name, the first worker's gets it, and the others go to POD/NAME.
+    Of the files with one name, those of the latest attempt count. If they differ, the first worker's gets the name, and
+    the others go to POD/NAME. Weights come only from the latest attempt.
     """
 
     def __init__(self, target: Path, overwrite: bool = False, on_progress: OnProgress = lambda *_: None) -> None:
         self.target = target
         self.indexes: dict[str, Index] = {}  # Of the pods whose files have arrived.
+        self.damaged: dict[str, str] = {}  # What is wrong with each file that did not arrive, by its SHA-256.
         self._staging = target / STAGING
         self._overwrite = overwrite
         self._on_progress = on_progress
-        self._present = set[str]()  # The names that already have the right contents.
+        self._present: dict[str, str] = {}  # The SHA-256 of the names that already have the right contents.
         self._received = 0
         self._needed = 0
 
-    def fetch(self, store: Storage, folder: str, indexes: Mapping[str, Index]) -> None:
-        """Download these pods' files from a folder of a store, unless they are here already."""
+    def fetch(self, store: Storage, indexes: Mapping[str, Index], uid: str = "") -> None:
+        """Download these pods' files, unless they are here already: from a pod, or with a UID from the storage."""
         try:
             plan = _plan(self.indexes | dict(indexes))
             self._check(plan)
-            needed = {file.sha256 for name, file in plan.items() if name not in self._present}
+            needed = {file.sha256 for name, file in plan.items() if self._present.get(name) != file.sha256}
+            needed |= {file.sha256 for file in _weights(self.indexes | dict(indexes)) if _is_part(file)}
             missing = {
-                file.sha256: (file.path(pod), file)
+                file.sha256: (file.path(uid, pod), file)
                 for pod, index in indexes.items()
                 for file in index.files
-                if (file.sha256 in needed or _is_part(file)) and not (self._staging / file.sha256).exists()
+                if file.sha256 in needed and not (self._staging / file.sha256).exists()
             }
             self._staging.mkdir(parents=True, exist_ok=True)
             (self._staging / ".gitignore").write_text("*\n")
-            if missing:
-                self._receive(store, folder, dict(missing.values()))
+            files = dict(missing.values())
+            self._needed += sum(file.size for file in files.values())
+            while files:
+                self._receive(store, FOLDER if uid else "", files)
         except OSError as error:
             raise self._unwritable(error) from None
         self.indexes |= indexes
 
     def finish(self) -> list[Path]:
-        """Give the files their names, and return their paths."""
+        """Give the files their names, and return their paths. A damaged file raises only after that."""
         if not self.indexes:
             return []
         try:
@@ -68,13 +74,16 @@ class Download:
             self._check(plan)
             placed: dict[str, Path] = {}
             for name, file in plan.items():
-                if name in self._present:
+                if self._present.get(name) == file.sha256 or file.sha256 in self.damaged:
                     continue
                 staged = self._staging / file.sha256
                 if file.sha256 in placed:
                     shutil.copyfile(placed[file.sha256], staged)
                 (self.target / name).parent.mkdir(parents=True, exist_ok=True)
                 placed[file.sha256] = staged.replace(self.target / name)
+            if problems := list(self.damaged.values()):
+                more = f" (and {len(problems) - 1:,} more)" if len(problems) > 1 else ""
+                raise SpecError([f"{problems[0]}{more}; the other results are in {self.target}"])
             if merged is None:
                 raise SpecError([f"the parts of the weights do not fit together; they are in {self._staging / MERGE}"])
             shutil.rmtree(self._staging)
@@ -82,18 +91,17 @@ class Download:
             raise self._unwritable(error) from None
         return [self.target / name for name in plan]
 
-    def missing_pods(self) -> list[str]:
-        """Return the pods whose results have not been fetched."""
-        return [pod for pod in next(iter(self.indexes.values())).pods if pod not in self.indexes]
-
     def has_part(self, pod: str) -> bool:
         """Return True if a part of the weights has been fetched from this pod."""
         return any(map(_is_part, self.indexes[pod].files))
 
     def missing_parts(self) -> list[str]:
         """Return the pods whose parts of the weights are missing: other servers, or a sharded model's workers."""
-        roles = tuple({pod.rpartition("-")[0] for pod in self.indexes if self.has_part(pod)})
-        return [pod for pod in self.missing_pods() if pod.startswith(roles)] if roles else []
+        latest = latest_attempt(self.indexes)
+        roles = tuple({pod.rpartition("-")[0] for pod in latest if self.has_part(pod)})
+        pods = next(iter(latest.values())).pods if roles else []
+        done = {pod for pod, index in latest.items() if index.state is State.SUCCEEDED or self.has_part(pod)}
+        return [pod for pod in pods if pod.startswith(roles) and pod not in done]
 
     def _check(self, plan: Mapping[str, ResultFile]) -> None:
         """Raise SpecError if a file would leave the target, or replace one with other contents."""
@@ -104,42 +112,56 @@ class Download:
                 raise SpecError([f"{self.target / name}: leads outside {self.target}; choose another folder with -o"])
         for name, file in plan.items():
             path = root / name
-            if name in self._present or not os.path.lexists(path):
+            if self._present.get(name) == file.sha256 or not os.path.lexists(path):
                 continue
             if path.is_file() and path.stat().st_size == file.size and sha256(path) == file.sha256:
-                self._present.add(name)
+                self._present[name] = file.sha256
             elif not self._overwrite:
                 taken.append(name)
         if taken:
             names = ", ".join(taken[:NAMES_SHOWN]) + (", ..." if len(taken) > NAMES_SHOWN else "")
             raise SpecError([f"{self.target}: already has a different {names}; choose another -o, or pass --overwrite"])
 
-    def _receive(self, store: Storage, folder: str, files: Mapping[str, ResultFile]) -> None:
-        self._needed += sum(file.size for file in files.values())
+    def _receive(self, store: Storage, folder: str, files: dict[str, ResultFile]) -> None:
+        """Stage these files and remove them from the dict. A missing one ends the request, and leaves the rest."""
         with tempfile.TemporaryFile() as request:
-            request.write(json_text.dumps({path: file.size for path, file in files.items()}).encode())
+            request.write(json_text.dumps({path: file.size for path, file in files.items() if file.size}).encode())
             request.seek(0)
             pieces = _Pieces(store.stream("read-results", folder, source=request))
-            for path, file in files.items():
-                partial = self._staging / "partial"
-                partial.unlink(missing_ok=True)
-                digest = hashlib.sha256()
-                with partial.open("xb") as output:
-                    for piece in pieces.take(file.size):
-                        digest.update(piece)
-                        output.write(piece)
-                        self._received += len(piece)
-                        self._on_progress(self._received, self._needed)
-                if digest.hexdigest() != file.sha256:
-                    where = "/".join(filter(None, (store.url, folder, path)))
-                    raise SpecError([f"{where}: was cut off, or changed after the training saved it; try again"])
-                partial.replace(self._staging / file.sha256)
-            pieces.end()
+            for path in list(files):
+                file = files.pop(path)
+                where = "/".join(filter(None, (store.url, folder, path)))
+                try:
+                    self._stage(pieces.take(file.size), file, where)
+                    if not files:
+                        pieces.end()
+                except SpecError as error:
+                    if CHANGED not in str(error):
+                        raise
+                    self.damaged[file.sha256] = str(error)
+                    return
+
+    def _stage(self, pieces: Iterator[memoryview], file: ResultFile, where: str) -> None:
+        partial = self._staging / "partial"
+        partial.unlink(missing_ok=True)
+        digest = hashlib.sha256()
+        with partial.open("xb") as output:
+            for piece in pieces:
+                digest.update(piece)
+                output.write(piece)
+                self._received += len(piece)
+                self._on_progress(self._received, self._needed)
+        if partial.stat().st_size < file.size:
+            raise SpecError([f"{where}: was cut off; try again"])
+        if digest.hexdigest() == file.sha256:
+            partial.replace(self._staging / file.sha256)
+        else:
+            self.damaged[file.sha256] = f"{where}: {CHANGED}"
 
     def _merged_weights(self) -> list[ResultFile] | None:
         """Join the parts of the weights, if all have arrived. Return None if they do not fit together."""
-        parts = [file for index in self.indexes.values() for file in index.files if _is_part(file)]
-        if not parts or self.missing_parts():
+        parts = [file for file in _weights(self.indexes) if _is_part(file)]
+        if not parts or self.missing_parts() or any(file.sha256 in self.damaged for file in parts):
             return []
         from paceline.model import merged_weights
 
@@ -198,11 +220,24 @@ def _is_part(file: ResultFile) -> bool:
     return file.kind == "weights" and not any(fnmatch(file.name, pattern) for pattern in weight_files.WHOLE)
 
 
+def latest_attempt(indexes: Mapping[str, Index]) -> dict[str, Index]:
+    """Return the indexes that the latest attempt wrote, in the order of their pods."""
+    latest = max((index.attempt for index in indexes.values()), default=0)
+    return {pod: indexes[pod] for pod in sorted(indexes, key=pod_order) if indexes[pod].attempt == latest}
+
+
+def _weights(indexes: Mapping[str, Index]) -> list[ResultFile]:
+    return [file for index in latest_attempt(indexes).values() for file in index.files if file.kind == "weights"]
+
+
 def _plan(indexes: Mapping[str, Index], merged: list[ResultFile] | None = None) -> dict[str, ResultFile]:
     """Return the file for each name in the target."""
-    pods = sorted(indexes, key=lambda pod: (len(pod), pod))
-    owned = [(pod, file) for pod in pods for file in indexes[pod].files if file.kind == "files"]
-    weights = [file for pod in pods for file in indexes[pod].files if file.kind == "weights" and not _is_part(file)]
+    listed = [(pod, file) for pod in sorted(indexes, key=pod_order) for file in indexes[pod].written]
+    attempts: dict[str, int] = {}
+    for _, file in listed:
+        attempts[file.name] = max(attempts.get(file.name, 0), file.attempt)
+    owned = [(pod, file) for pod, file in listed if file.has_contents and file.attempt == attempts[file.name]]
+    weights = [file for file in _weights(indexes) if not _is_part(file)]
     plan: dict[str, ResultFile] = {}
     for owner, file in (*owned, *((WEIGHTS, file) for file in (*weights, *(merged or ())))):
         name = file.name

@@ -1,38 +1,41 @@
 """Fetch the results of a training without storage from its pods, which wait for that before they exit."""
 
 import time
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
-from pydantic import ValidationError
-
-from paceline.client import pod_logs
+from paceline.client import waiting_pods
 from paceline.client.api import Api
 from paceline.client.kubectl import KubectlError
 from paceline.client.results import Downloaded, Target
-from paceline.client.storage import Storage
 from paceline.client.training_info import TrainingInfo
-from paceline.launcher.pod_results import WAITING
-from paceline.launcher.result_files import Index
+from paceline.client.waiting_pods import KeepWaiting, WaitingPod
+from paceline.launcher.held_files import WAITING
 from paceline_core import results_policy
 from paceline_core.errors import SpecError
 
-ATTEMPTS = 3  # To fetch one pod's results.
-EXTEND_SECONDS = results_policy.HOLD_SECONDS / 5
-LAST_LINES = 5  # Of a waiting pod's log. Its script's orphans may write after it has begun to wait.
+TRIES = 3  # To fetch one pod's results.
+STOP_SECONDS = 90.0  # How long the workers of a failed training may take to stop and offer their files.
+POLL_SECONDS = 1.0
 
 
 class HeldResults:
-    """The results that a training's pods hold. Pass it the logs and states of `Client.follow`, then call `finish`."""
+    """The results that a training's pods hold. Pass it the logs and states of `Client.follow`, then call `finish`.
+
+    It keeps the results of one attempt only.
+    """
 
     def __init__(self, api: Api, training: TrainingInfo, target: Target) -> None:
         self._api = api
+        self._training = training
         self._target = target
-        self._download = replace(target, on_progress=self._on_progress).download(training.name, training.uid)
-        self._seen_waiting = set[str]()
-        self._waiting: dict[str, Storage] = {}  # By replica.
-        self._failures = 0
-        self._extended_at = 0.0
+        self._waiting: dict[str, WaitingPod] = {}  # By replica.
+        on_progress = KeepWaiting(self._waiting.values, target.on_progress)
+        self._download = replace(target, on_progress=on_progress).download(training.name, training.uid)
+        self._seen_waiting = set[str]()  # In the training's current attempt.
+        self._fetched: dict[str, WaitingPod] = {}
+        self._failures = Counter[WaitingPod]()
 
     def add_line(self, replica: str, line: str) -> bool:
         """Return True for the line with which a pod starts waiting."""
@@ -42,63 +45,68 @@ class HeldResults:
 
     def poll(self, training: TrainingInfo) -> None:
         """Fetch the results of the pods that wait, and let those pods exit. Raises SpecError."""
-        if training.has_ended or not (self._seen_waiting or training.status.get("workers", {}).get("succeeded")):
-            return
-        with suppress(KubectlError):  # The caller's next poll of the training reports an outage that lasts.
-            self._waiting = self._find_waiting(training)
-        self._seen_waiting |= self._waiting.keys()
-        for replica in sorted(self._waiting.keys() - self._download.indexes.keys(), reverse=True):  # Workers first.
-            self._fetch(replica)
-            self._release()
+        had_waiting = bool(self._seen_waiting)
+        if training.attempt != self._training.attempt:
+            self._seen_waiting.clear()
+        self._training = training
+        if training.phase == "Succeeded":
+            self._keep_only(training.attempt)
+        elif training.phase == "Failed":
+            deadline = time.monotonic() + STOP_SECONDS
+            while self._fetch_waiting() and time.monotonic() < deadline:
+                time.sleep(POLL_SECONDS)
+        elif had_waiting or training.status.get("workers", {}).get("succeeded"):
+            self._fetch_waiting()
 
     def finish(self) -> Downloaded:
         """Name the files that have arrived. Raises SpecError."""
-        return Downloaded(self._download.target, self._target.finish(self._download))
+        state = "as the failed training left them" if self._training.phase == "Failed" else ""
+        return Downloaded(self._download.target, self._target.finish(self._download), state)
 
-    def check_complete(self) -> None:
-        """Raise SpecError if a pod of a training that has succeeded had results that were not fetched."""
-        fetched = self._download.indexes
-        missing = sorted({*self._seen_waiting, *self._download.missing_parts()} - set(fetched))
-        if missing:
-            lost = f"the results of {', '.join(missing)} are lost, because the pod ended before they were fetched"
-            raise SpecError([f"{lost}; submit with --storage to keep them"])
+    def loss(self) -> str:
+        """Describe the results that a succeeded training had and that were not fetched, or return ""."""
+        missing = sorted({*self._seen_waiting, *self._download.missing_parts()} - set(self._fetched))
+        if self._training.lost_results or not missing:
+            return self._training.lost_results
+        lost = f"the results of {', '.join(missing)} are lost, because the pod ended before they were fetched"
+        return f"{lost}; submit with --storage to keep them"
 
-    def _find_waiting(self, training: TrainingInfo) -> dict[str, Storage]:
-        waiting = {}
-        for pod in self._api.items("pods", pod_logs.selector(training.name)):
-            name = pod["metadata"]["name"]
-            containers = pod_logs.started(pod) if pod_logs.is_owned(pod, training.uid) else []
-            if pod["status"]["phase"] == "Running" and containers:
-                container = containers[-1][0]
-                if WAITING in self._api.log(name, container, LAST_LINES):
-                    store = Storage(name, results_policy.HELD, (self._api, name, container))
-                    waiting[name.removeprefix(f"{training.name}-")] = store
-        return waiting
-
-    def _fetch(self, replica: str) -> None:
-        store = self._waiting[replica]
+    def _fetch_waiting(self) -> bool:
+        """Fetch from the pods that wait. Return True if a worker that has not been fetched may still be running."""
         try:
-            if index := store.run("read-index", "", replica):
-                self._download.fetch(store, "", {replica: Index.model_validate_json(index)})
-        except (SpecError, ValidationError) as error:
-            self._failures += 1
-            if self._failures >= ATTEMPTS:
+            running = waiting_pods.running(self._api, self._training)
+            self._waiting.clear()
+            self._waiting.update((pod.replica, pod) for pod in running if pod.is_waiting())
+        except KubectlError:  # The caller's next poll of the training reports an outage that lasts.
+            return True
+        self._seen_waiting |= self._waiting.keys()
+        for replica, pod in sorted(self._waiting.items(), reverse=True):  # Workers first.
+            if self._fetched.get(replica) != pod:
+                self._fetch(pod)
+            self._release()
+        return any(pod.replica.startswith("worker") and self._fetched.get(pod.replica) != pod for pod in running)
+
+    def _fetch(self, pod: WaitingPod) -> None:
+        try:
+            if (index := pod.index()) is not None:
+                self._keep_only(pod.attempt)
+                self._download.fetch(pod.store, {pod.replica: index})
+                self._fetched[pod.replica] = pod
+        except SpecError as error:
+            self._failures[pod] += 1
+            if self._failures[pod] >= TRIES:
                 retry = f"try `paceline download` within {results_policy.HOLD_SECONDS // 60} minutes"
-                raise SpecError([f"the results of {replica} were not fetched: {error}; {retry}"]) from None
+                raise SpecError([f"the results of {pod.replica} were not fetched: {error}; {retry}"]) from None
+
+    def _keep_only(self, attempt: int) -> None:
+        for replica, pod in list(self._fetched.items()):
+            if pod.attempt != attempt:
+                del self._fetched[replica], self._download.indexes[replica]
 
     def _release(self) -> None:
         """Let the fetched pods exit. A part of the weights is useless alone, so its pod stays for the others."""
-        for replica in self._waiting.keys() & self._download.indexes.keys():
-            if not (self._download.has_part(replica) and self._download.missing_parts()):
+        awaits_parts = self._download.missing_parts() and not self._training.has_ended
+        for replica, pod in list(self._waiting.items()):
+            if self._fetched.get(replica) == pod and not (awaits_parts and self._download.has_part(replica)):
                 with suppress(SpecError):  # The pod's exit may end this command too.
-                    self._waiting.pop(replica).run("release", "", replica)
-
-    def _on_progress(self, received: int, needed: int) -> None:
-        """Report progress, and keep all pods waiting while one pod's files arrive."""
-        self._target.on_progress(received, needed)
-        self._extended_at = self._extended_at or time.monotonic()
-        if time.monotonic() - self._extended_at > EXTEND_SECONDS:
-            for replica, store in self._waiting.items():
-                with suppress(SpecError):
-                    store.run("extend", "", replica)
-            self._extended_at = time.monotonic()
+                    self._waiting.pop(replica).store.run("release", "", replica)

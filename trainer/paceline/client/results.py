@@ -1,28 +1,28 @@
 """Find a training's results in its storage, also after the training is deleted."""
 
 import json
-import re
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
-
-from pydantic import ValidationError
 
 from paceline.client import storage
 from paceline.client.api import Api
-from paceline.client.download import Download, OnProgress
+from paceline.client.download import Download, OnProgress, latest_attempt
 from paceline.client.kubectl import KubectlError
-from paceline.client.storage import Location
+from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
-from paceline.launcher.result_files import UID, Results
+from paceline.client.waiting_pods import KeepWaiting, WaitingPod
+from paceline.launcher import result_files
+from paceline.launcher.result_files import Index, Results, State
 from paceline.reports.sources.run_folders import RUNS
 from paceline.telemetry import json_text
-from paceline_core import results_policy
 from paceline_core.errors import SpecError
 
 RECORD = "paceline-results-{}"  # A ConfigMap that outlives the training with this name.
 LABELS = {"app.kubernetes.io/managed-by": "paceline"}
-POD = re.compile(r"(worker|ps)-\d+")
+TRIES = 3  # A running training may replace a file between the reading of its index and its download.
 
 
 @dataclass(frozen=True)
@@ -33,9 +33,9 @@ class Target:
     overwrite: bool = False
     on_progress: OnProgress = lambda *_: None
 
-    def download(self, name: str, uid: str) -> Download:
-        """Return a download of the training with this name and UID."""
-        return Download(self.folder or RUNS / f"{name}-{uid[:8]}", self.overwrite, self.on_progress)
+    def download(self, name: str, uid: str, suffix: str = "") -> Download:
+        """Return a download of the training with this name and UID. `suffix` extends the default folder's name."""
+        return Download(self.folder or RUNS / f"{name}-{uid[:8]}{suffix}", self.overwrite, self.on_progress)
 
     def finish(self, download: Download) -> list[Path]:
         """Finish a download. A folder that the user did not choose is hidden from git, and so from the next submit."""
@@ -47,10 +47,14 @@ class Target:
 
 @dataclass(frozen=True)
 class Downloaded:
-    """The outcome of a download: its folder, and the paths of the files in it."""
+    """The outcome of a download: its folder, and the paths of the files in it.
+
+    `state` is empty for the complete results of a training that has succeeded, and otherwise says what they are.
+    """
 
     folder: Path
     files: list[Path]
+    state: str = ""
 
 
 @dataclass(frozen=True)
@@ -76,22 +80,70 @@ class Stored:
             return cls(Location(data["url"], json.loads(data["pod"])), data["uid"])
         return None
 
-    def download(self, api: Api | None, target: Target) -> Downloaded:
-        """Download the results. Raises SpecError, after writing the others if some pods have saved none."""
-        with storage.opened(api, self.location) as store:
+    def download(self, api: Api | None, target: Target, phase: str = "", pods: Sequence[WaitingPod] = ()) -> Downloaded:
+        """Download what is stored, and what these pods could not store. `phase` is the training's, if it is known.
+
+        Raises SpecError, after writing the others if some results are damaged, or missing despite a success.
+        """
+        held = {pod: index for pod in pods if (index := pod.index()) is not None}
+        of_pods = {pod.replica: index for pod, index in held.items()}
+        target = replace(target, on_progress=KeepWaiting(held.keys, target.on_progress))
+        with ExitStack() as stack:
             try:
-                found = Results.model_validate_json(store.run("find-results", "", *filter(None, [self.uid])))
-            except ValidationError:
-                found = None
-            if found is None or not UID.fullmatch(found.uid) or not all(map(POD.fullmatch, found.indexes)):
-                raise SpecError([f"{store.url}: its list of results is corrupt; try again"])
-            download = target.download(store.url.rpartition("/")[2], found.uid)
-            download.fetch(store, f"{results_policy.FOLDER}/{found.uid}", found.indexes)
+                store = stack.enter_context(storage.opened(api, self.location))
+                found = self._find(store)
+            except SpecError:
+                if not held:
+                    raise
+                found = Results(self.uid, {})
+            indexes = found.indexes | of_pods
+            # A state that may still change gets a folder of its own, so that the next download overwrites nothing.
+            is_final = phase == "Failed" or all(i.state is State.SUCCEEDED for i in latest_attempt(indexes).values())
+            suffix = "" if is_final else f"-{_time(indexes):%Y%m%d-%H%M%S}"
+            download = target.download(self.location.url.rpartition("/")[2], found.uid, suffix)
+            for _ in range(TRIES):
+                download.damaged.clear()
+                for pod, index in held.items():
+                    download.fetch(pod.store, {pod.replica: index})
+                if stored := {pod: index for pod, index in found.indexes.items() if pod not in of_pods}:
+                    download.fetch(store, stored, found.uid)
+                if not (stored and download.damaged) or found == (found := self._find(store)):
+                    break
         files = target.finish(download)
-        if missing := download.missing_pods():
-            others = f"the other results are in {download.target}"
-            raise SpecError([f"{missing[0]} has saved no results, so the training did not succeed; {others}"])
-        return Downloaded(download.target, files)
+        latest = latest_attempt(download.indexes)
+        succeeded = [pod for pod, index in latest.items() if index.state is State.SUCCEEDED]
+        missing = [pod for pod in next(iter(latest.values())).pods if pod not in succeeded]
+        if missing and (phase == "Succeeded" or (not phase and len(succeeded) == len(latest))):
+            raise SpecError([f"{missing[0]} has saved no results; the other results are in {download.target}"])
+        return Downloaded(download.target, files, _state(latest, phase, is_complete=not missing))
+
+    def check_exists(self, api: Api) -> None:
+        """Raise SpecError if the storage has no results."""
+        with storage.opened(api, self.location) as store:
+            self._find(store)
+
+    def _find(self, store: Storage) -> Results:
+        return result_files.decode(store.run("find-results", "", *filter(None, [self.uid])), Results, store.url)
+
+
+def _state(latest: Mapping[str, Index], phase: str, is_complete: bool) -> str:
+    """Describe the results of an attempt, or return "" if they are those of a success, and nothing is lost."""
+    states = {index.state for index in latest.values()}
+    state = next(each for each in (State.FAILED, State.RUNNING, State.STOPPED, State.SUCCEEDED) if each in states)
+    notes = []
+    if not is_complete or phase == "Failed":
+        when = {State.RUNNING: "while the script was running", State.STOPPED: "after the script was stopped"}
+        at = f" at {_time(latest):%Y-%m-%d %H:%M:%S} UTC" if any(index.time for index in latest.values()) else ""
+        notes.append(f"not final: saved{at}, {when.get(state, f'after the script {state}')}")
+        notes += [f"the training is {phase}"] if phase else []
+    gaps = [pod for pod, each in latest.items() if each.has_gap or (phase == "Failed" and each.state is State.RUNNING)]
+    if workers := [pod for pod in gaps if pod.startswith("worker")]:
+        notes.append(f"a pod of {workers[0]} did not store its last changes, if it had any")
+    return "; ".join(notes)
+
+
+def _time(indexes: Mapping[str, Index]) -> datetime:
+    return datetime.fromtimestamp(max(index.time for index in indexes.values()), UTC)
 
 
 def record(api: Api, training: TrainingInfo) -> None:

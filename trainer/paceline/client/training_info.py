@@ -6,6 +6,7 @@ from typing import Any
 
 from paceline.client.api import Object
 from paceline.client.cluster_training import ENDED
+from paceline_core import results_policy
 
 SUBMITTER = "paceline.dev/submitted-by"  # An annotation.
 
@@ -50,6 +51,29 @@ class TrainingInfo:
     def has_ended(self) -> bool:
         """Return True if it has succeeded or failed."""
         return self.phase in ENDED
+
+    @property
+    def attempt(self) -> int:
+        """Return the number of its current attempt, which each full restart raises."""
+        return int(self.status.get("attempt", 0))
+
+    @property
+    def holds_results(self) -> bool:
+        """Return True if its pods keep their results for the client, instead of storing them."""
+        results = self.resource["spec"].get("results")
+        return results is not None and not results.get("to")
+
+    @property
+    def results_condition(self) -> Object:
+        """Return its ResultsSaved condition, which is empty until something is known about the results."""
+        return next(
+            (each for each in self.status.get("conditions", ()) if each["type"] == results_policy.CONDITION), {}
+        )
+
+    @property
+    def lost_results(self) -> str:
+        """Return the operator's account of results that are not saved, or ""."""
+        return str(self.results_condition["message"]) if self.results_condition.get("status") == "False" else ""
 
     @property
     def failed_replica(self) -> str | None:

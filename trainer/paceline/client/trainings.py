@@ -5,24 +5,27 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from paceline.client import pod_logs
+from paceline.client import pod_logs, waiting_pods
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.creation import Creation
 from paceline.client.download import OnProgress
-from paceline.client.held_results import LAST_LINES, HeldResults
+from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import NO_LOGIN, Kubectl, KubectlError
 from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
-from paceline.terminal import standard_streams
+from paceline.terminal import slow_work, standard_streams
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
+from paceline_core.results_policy import Outcome
 from paceline_core.run_policy import RunPolicy
 
 POLL_SECONDS = 1.0
 OPERATOR_SECONDS = 30  # How long a new training may be without a status.
 OUTAGE_SECONDS = 300  # How long `wait` and `follow` retry a cluster that does not answer.
+LOGIN_SECONDS = 15.0  # Between tries after a failed login, because each may open a browser.
+UPLOAD_SECONDS = 120  # How long `download` waits for the pods of a failed training to store their last files.
 DELETE_MINUTES = 10
 LONGEST = 2000  # Characters shown per warning.
 
@@ -136,7 +139,9 @@ class Client:
         overwrite: bool = False,
         on_progress: OnProgress = lambda *_: None,
     ) -> Downloaded:
-        """Download a training's results, also after it is deleted. For one without storage, wait until it ends.
+        """Download a training's results, also while it runs, after it has failed, and after it is deleted.
+
+        For one without storage, wait until it ends.
 
         Args:
             name: The training.
@@ -154,23 +159,24 @@ class Client:
             return stored.download(self.api, target)
         training = TrainingInfo(resource)
         if (stored := Stored.of(training)) is not None:
-            if not training.has_ended:
-                raise SpecError([f"{name} is {training.phase}, and has no results yet; wait with `paceline logs -f`"])
-            downloaded = stored.download(self.api, target)
-        elif "results" in resource["spec"] and not training.has_ended:
+            training = self._await_last_upload(training)
+            is_retrying = training.results_condition.get("reason") == Outcome.RETRYING
+            pods = waiting_pods.running(self.api, training) if is_retrying else []
+            return stored.download(self.api, target, training.phase, pods)
+        if not training.holds_results or training.phase == "Succeeded":
+            gone = f"{name} has no storage, so its results end with its pods; submit it with --storage"
+            raise SpecError([training.lost_results or gone])
+        if not training.has_ended:
             standard_streams.say(f"{name} has no storage, so this waits until it ends")
-            held = HeldResults(self.api, training, target)
-            try:
-                training = self.follow(name, held.add_line, held.poll, tail=LAST_LINES)
-            finally:
-                downloaded = held.finish()
-            if training.phase == "Succeeded":
-                held.check_complete()
-        else:
-            raise SpecError([f"{name} has no storage, so its results end with its pods; submit it with --storage"])
-        if training.phase != "Succeeded":
-            partial = f"; what it saved is in {downloaded.folder}" if downloaded.files else ""
-            raise SpecError([f"{name} has failed ({training.message}){partial}"])
+        held = HeldResults(self.api, training, target)
+        try:
+            training = self.follow(name, held.add_line, held.poll, tail=waiting_pods.LAST_LINES)
+        finally:
+            downloaded = held.finish()
+        if training.phase == "Succeeded" and (loss := held.loss()):
+            raise SpecError([loss])
+        if training.phase == "Failed" and not downloaded.files:
+            raise SpecError([f"{name} has failed, and its pods hold no files ({training.message})"])
         return downloaded
 
     def suspend(self, name: str) -> None:
@@ -206,6 +212,17 @@ class Client:
                     raise SpecError([f"{name} was deleted, and its name now belongs to {training.description}"])
                 yield training
 
+    def _await_last_upload(self, training: TrainingInfo) -> TrainingInfo:
+        """Return the training once its pods have exited, if it has just failed."""
+        deadline = time.monotonic() + UPLOAD_SECONDS
+        with slow_work.announce(f"waiting for the pods of {training.name} to store their files", standard_streams.say):
+            while training.phase == "Failed" and not training.lost_results and time.monotonic() < deadline:
+                if not any(pod.replica.startswith("worker") for pod in waiting_pods.running(self.api, training)):
+                    break
+                time.sleep(POLL_SECONDS)
+                training = self.get(training.name)
+        return training
+
     def _wait_for_operator(self, name: str) -> None:
         deadline = time.monotonic() + OPERATOR_SECONDS
         own = RunPolicy().managed_by
@@ -224,12 +241,15 @@ class Client:
         self.api.patch(TRAININGS, name, {"spec": {"runPolicy": {"suspend": suspended}}})
 
     def _get_patiently(self, name: str) -> TrainingInfo:
-        """Return a training, retrying during an outage of the API server or of the user's network."""
+        """Return a training, retrying during an outage of the API server, the user's network or their login."""
         deadline = time.monotonic() + OUTAGE_SECONDS
         while True:
             try:
                 return self.get(name)
             except KubectlError as error:
-                if error.reason in ("Forbidden", "NotFound", NO_LOGIN) or time.monotonic() > deadline:
+                if error.reason in ("Forbidden", "NotFound") or time.monotonic() > deadline:
                     raise
+                if error.reason == NO_LOGIN:
+                    standard_streams.say(printable(f"{error}; log in again, and this command continues", LONGEST))
+                    time.sleep(LOGIN_SECONDS)
             time.sleep(POLL_SECONDS)

@@ -58,10 +58,18 @@ class OperatorLink:
         with self._lock:
             return not self._is_over and (bool(self._links) or self._unlinked_at is not None)
 
-    def await_restart(self, ended: Exit, is_terminating: Callable[[], bool]) -> Order | None:
-        """Report the end of the processes, and return the order to start the next attempt, or None if none comes."""
+    @property
+    def is_released(self) -> bool:
+        """Return True if the operator has said that the training has finished."""
+        return self._is_over
+
+    def report(self, ended: Exit | None = None, results: str = "") -> None:
+        """Report the end of the processes, which later reports repeat, or the state of their results."""
+        self._publish(Report(attempt=self._report.attempt, exit=ended or self._report.exit, results=results))
+
+    def await_restart(self, is_terminating: Callable[[], bool]) -> Order | None:
+        """Return the order to start the next attempt, or None if none comes."""
         attempt = self._report.attempt
-        self._publish(Report(attempt=attempt, exit=ended))
         while not is_terminating() and self.may_restart() and not self._is_abandoned():
             order = read_order(self._folder)
             if order is not None and order.action is Action.START and order.attempt > attempt:
@@ -84,8 +92,11 @@ class OperatorLink:
 
     def _publish(self, report: Report) -> None:
         with self._lock:
+            if report == self._report:
+                return
+            if self._report.exit is None:
+                self._reported_at = time.monotonic()
             self._report = report
-            self._reported_at = time.monotonic()
             for link in self._links:
                 self._send(link)
 

@@ -1,165 +1,258 @@
-"""Save a pod's results once its processes have succeeded: their final weights, and the files that the script wrote."""
+"""Keep a pod's results: its final weights, and the files that the script writes into its working directory."""
 
+import errno
 import os
-import signal
-import sys
+import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
 
-from paceline.files.credentials import CREDENTIALS
-from paceline.launcher import result_files, submitted_code
-from paceline.launcher.result_files import Index
+from msgspec.structs import replace
+
+from paceline.launcher import file_sync, working_directory
+from paceline.launcher.background_sync import BackgroundSync, checkpoint_step
+from paceline.launcher.file_sync import FileSync
+from paceline.launcher.held_files import POLL_SECONDS, HeldFiles, Source
+from paceline.launcher.pod_archive import PodArchive, Superseded, empty_index
+from paceline.launcher.pod_messages import Progress, say, warn
+from paceline.launcher.result_files import Kind, State
+from paceline.launcher.unfinished_files import OpenFiles
+from paceline.launcher.working_directory import WorkingDirectory, version
 from paceline.model import weight_files
-from paceline.telemetry import failure
-from paceline.terminal import script_warnings
-from paceline.terminal.text import size_text
 from paceline_core import results_policy
-from paceline_core.errors import PacelineError, ResultsNotSaved
-from paceline_core.launch import Launch, Role
+from paceline_core.checkpoint_policy import Resume
+from paceline_core.errors import PacelineError, ResultsNotSaved, StoreRefused
+from paceline_core.launch import RUN_ID, Launch, Role
+from paceline_core.results_policy import Outcome, Results
 
-WAITING = "paceline: waiting for the client to fetch the results"  # The client looks for this line.
-CACHES = ("__pycache__", ".cache")  # In an image's home folder, the second also holds tokens.
-POLL_SECONDS = 0.2
-NAMES_SHOWN = 5
-Source = tuple[Literal["files", "weights"], str, Path]  # A result's kind, its name, and its file in this pod.
+RETRY_PAUSE_SECONDS = 15.0
+REFUSED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR)  # A restart would not cure these.
+# Python's error, and that of Hugging Face's example scripts.
+FILES_IN_THE_WAY = re.compile(r"FileExistsError|already exists and is not empty")
 
 
 class PodResults:
-    """The results of one pod. Create it before the script starts, because it notes which files exist.
+    """The results of a pod without storage, which waits for the client to fetch them.
 
-    `folder` is the script's working directory, or None if its files are no results.
+    Create it before the script starts, because it notes which files exist. `directory` is None if the pod has only
+    weights. The main thread calls `begin` before each attempt, and `hold` after the last.
     """
 
-    def __init__(self, launch: Launch, location: str, folder: Path | None) -> None:
+    def __init__(self, launch: Launch, directory: WorkingDirectory | None) -> None:
         self._launch = launch
-        self._location = location
-        self.is_held = not results_policy.is_stored(location)  # They stay in the pod until the client fetches them.
-        self._folder = folder
-        self._before = {source: _version(source[2]) for source in (*self._weights(), *self._files())}
+        self._directory = directory
+        self._sync = FileSync(directory) if directory else None
+        self._scratch = Path(launch.weights or results_policy.SCRATCH)
+        self._weights_folder = Path(launch.output or self._scratch)
+        self._old_weights: dict[str, int] = {}
+        folders: dict[Kind, Path] = {"files": directory.path} if directory else {}
+        folders["weights"] = self._weights_folder
+        self._held = HeldFiles(self._scratch / Path(results_policy.HELD).name, launch.name, folders)
 
-    def save(self, was_terminated: bool = False) -> int:
-        """Save the results, and return the pod's exit code."""
-        launch = self._launch
-        if was_terminated and launch.role is Role.WORKER:  # Some scripts exit with 0 when they are interrupted.
-            return 0 if self.is_held else 128 + signal.SIGTERM
+    def begin(self, launch: Launch) -> dict[str, str]:
+        """Prepare for an attempt, and return the variables that its processes add."""
+        self._launch = launch
+        self._old_weights = self._weight_versions()
+        for note in (results_policy.CHECKPOINT_NOTE, results_policy.TOO_LARGE_NOTE):
+            (self._scratch / note).unlink(missing_ok=True)
+        return {}
+
+    def hold(self, state: State, seconds: float, is_interrupted: Callable[[], bool]) -> Outcome:
+        """Wait up to `seconds` for a client to fetch the results."""
         try:
-            sources = self._fitting(self._written())
-            if self.is_held and not sources:
-                return 0
-            size = sum(source.stat().st_size for _, _, source in sources)
-            if sources:  # The script's last line may be unfinished.
-                _say(f"\npaceline: saving the results ({len(sources):,} files, {size_text(size)})")
-            files = tuple(result_files.store(self._location, launch.name, *source) for source in sources)
-            servers = 0 if launch.spec.ring else launch.spec.server.replicas
-            index = Index(workers=launch.spec.workers.replicas, servers=servers, files=files)
-            result_files.commit(self._location, launch.name, index)
-        except (PacelineError, OSError) as error:
-            problem = ResultsNotSaved(f"the script succeeded, but its results could not be saved: {error}")
-            failure.write(problem, launch.termination_log)
-            _say(f"paceline: {problem}")
-            return 1
-        return 0
+            sources, is_all = self._held.fitting(self._unsaved())
+            if sources:
+                self._held.offer(replace(empty_index(self._launch), state=state), sources)
+        except OSError as error:
+            warn(f"the results cannot be read, so they are lost: {error}")
+            return Outcome.NOT_FETCHED
+        if sources and not self._held.wait(seconds, is_interrupted):
+            say("paceline: no client fetched the results, so they are lost; submit with --storage to keep them")
+            return Outcome.NOT_FETCHED
+        has_all_weights = not (self._scratch / results_policy.TOO_LARGE_NOTE).exists()
+        return Outcome.SAVED if is_all and has_all_weights else Outcome.TOO_LARGE
 
-    def hold(self, is_terminating: Callable[[], bool]) -> None:
-        """Without storage, wait until the client removes the index. It touches that file to extend the wait."""
-        index = Path(self._location, result_files.index_name(self._launch.name))
-        if not (self.is_held and index.exists()):
-            return
-        _say(WAITING)
-        with suppress(FileNotFoundError):
-            while not is_terminating() and time.time() - index.stat().st_mtime < results_policy.HOLD_SECONDS:
-                time.sleep(POLL_SECONDS)
-            _warn("no client fetched the results, so they are lost; submit with --storage to keep them")
+    def _unsaved(self) -> list[Source]:
+        names = self._sync.changes()[0] if self._sync else {}
+        return [*(("weights", name) for name in self._new_weights()), *(("files", name) for name in names)]
 
-    def _weights(self) -> Iterator[Source]:
+    def _new_weights(self) -> list[str]:
+        """Return the names of the weight files that this attempt has written."""
+        return [name for name, found in self._weight_versions().items() if found != self._old_weights.get(name)]
+
+    def _weight_versions(self) -> dict[str, int]:
         launch = self._launch
-        folder = launch.output or launch.weights
         if launch.role is Role.WORKER:
             processes = launch.spec.workers.processes
             ranks = range(launch.ordinal * processes, (launch.ordinal + 1) * processes)
             patterns = weight_files.of_workers(ranks) if launch.spec.ring else ()
         else:
             patterns = weight_files.of_server(launch.ordinal)
-        for pattern in patterns:
-            yield from (("weights", path.name, path) for path in (sorted(Path(folder).glob(pattern)) if folder else ()))
-
-    def _files(self) -> Iterator[Source]:
-        """Yield the files that a worker would lose with its pod."""
-        if self._folder is None:
-            return
-        for parent, folders, names in os.walk(self._folder):
-            folders[:] = [name for name in folders if name not in CACHES and not os.path.ismount(Path(parent, name))]
-            paths = (Path(parent, name) for name in names)
-            yield from (("files", path.relative_to(self._folder).as_posix(), path) for path in paths)
-
-    def _written(self) -> list[Source]:
-        """Return the weights and files that are new or have changed."""
-        sources = []
-        left_out = []
-        for source in sorted((*self._weights(), *self._files())):
-            _, name, path = source
-            if _version(path) in (None, self._before.get(source)):
-                continue
-            if name.isprintable() and not path.is_symlink() and not CREDENTIALS.match_file(name):
-                sources.append(source)
-            else:
-                left_out.append(name)
-        if left_out:
-            _warn(f"credentials, links and files with unprintable names are not among the results: {_listed(left_out)}")
-        return sources
-
-    def _fitting(self, sources: list[Source]) -> list[Source]:
-        """Return the files that fit the limit without storage: the script's before the weights, newest first."""
-        if not self.is_held:
-            return sources
-        room = results_policy.HELD_BYTES
-        kept = []
-        too_large = []
-        for source in sorted(sources, key=lambda source: (source[0], -source[2].stat().st_mtime_ns)):
-            size = source[2].stat().st_size
-            if size <= room:
-                room -= size
-                kept.append(source)
-            else:
-                too_large.append(source[1])
-        if too_large:
-            limit = f"without --storage, each pod returns at most {size_text(results_policy.HELD_BYTES)}"
-            _warn(f"{limit}, so these results are lost: {_listed(too_large)}")
-        return kept
+        paths = (path for pattern in patterns for path in sorted(self._weights_folder.glob(pattern)))
+        return {path.name: version(path.stat()) for path in paths if path.suffix != ".tmp"}
 
 
-def of_pod(launch: Launch) -> PodResults | None:
-    """Return the results of the pod with this launch, or None if it has none to keep."""
+class StoredResults(PodResults):
+    """The results of a pod with storage. The main thread calls `begin` before each attempt, and `save` after it.
+
+    `on_retry` is called if the last upload fails and is retried.
+    """
+
+    _archive: PodArchive
+    _open_files: OpenFiles
+
+    def __init__(
+        self,
+        launch: Launch,
+        directory: WorkingDirectory | None,
+        resumes: bool,
+        is_terminating: Callable[[], bool],
+        on_retry: Callable[[], None],
+    ) -> None:
+        super().__init__(launch, directory)
+        self._resumes = resumes
+        self._is_terminating = is_terminating
+        self._on_retry = on_retry
+        self._background: BackgroundSync | None = None
+        self._needs_commit = False
+        self._is_latest = False
+
+    def begin(self, launch: Launch) -> dict[str, str]:
+        """Test the write access, restore the files, and start storing changes. Raises OSError or a PacelineError."""
+        super().begin(launch)
+        try:
+            archive = self._archive = PodArchive(launch, str(launch.results))
+            run_id, merged = archive.open(self._resumes)
+        except (StoreRefused, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in REFUSED:
+                raise
+            fix = "give the pods write access, or choose another location"
+            raise ResultsNotSaved(f"the results cannot be stored in spec.results.to ({error}); {fix}") from None
+        if self._sync is None:
+            archive.index = replace(archive.index, has_gap=False)
+        else:
+            if archive.index.has_gap:
+                warn(f"an earlier pod of {launch.name} ended before it had stored its last changes, if it had any")
+            self._sync.restore(archive, merged)
+        del merged  # It is as large as the index that is written next.
+        archive.commit(State.RUNNING)
+        if self._directory is not None:
+            self._open_files = OpenFiles(self._directory.path)
+            self._background = BackgroundSync(launch, self._open_files, self.store_changes, self._is_terminating)
+        return {RUN_ID: run_id}
+
+    def store_changes(self, most_bytes: float) -> None:
+        """Store what the running script has changed. Raises OSError or a PacelineError."""
+        assert self._sync is not None, "only a working directory is stored in the background"
+        has_failed = self._needs_commit
+        self._needs_commit = True
+        if self._sync.store(self._archive, self._open_files, State.RUNNING, most_bytes) or has_failed:
+            self._archive.commit(State.RUNNING)
+        self._needs_commit = False
+        self._mark_latest()
+
+    def save(self, state: State, was_killed: bool = False, message: str = "") -> Outcome:
+        """Store the rest, once all processes have ended with this termination message. Raises ResultsNotSaved."""
+        if self._background is not None:
+            self._open_files.end(was_killed)
+            self._background.close()
+        if state is State.FAILED and self._sync and self._sync.has_restored and FILES_IN_THE_WAY.search(message):
+            self._archive.index = replace(self._archive.index, starts_clean=True)
+            warn("the script fails beside its earlier files, so restarts begin without them; they stay in the storage")
+        try:
+            self._store_with_retries(state)
+        except (PacelineError, OSError) as error:
+            raise ResultsNotSaved(f"the script {state}, but its results could not be saved: {error}") from None
+        finally:
+            self._held.withdraw()
+        return Outcome.POSSIBLY_INCOMPLETE if self._archive.index.has_gap else Outcome.SAVED
+
+    def _store_with_retries(self, state: State) -> None:
+        """Retry the upload for a while, during which the client can fetch the files from the pod."""
+        seconds = self._launch.timeouts.results_retry
+        deadline = None
+        while True:
+            try:
+                self._store_rest(state)
+                return
+            except (PacelineError, OSError) as error:
+                if isinstance(error, Superseded) or self._is_terminating():
+                    raise
+                if deadline is None:
+                    deadline = time.monotonic() + seconds
+                    holds = f"{self._launch.name} retries for {seconds / 60:g} minutes"
+                    warn(f"the results are not stored yet ({error}); {holds}, and `paceline download` can fetch them")
+                    self._offer(state)
+                if time.monotonic() >= deadline:
+                    self._held.wait(0, self._is_terminating)
+                    raise
+            retry_at = min(deadline, time.monotonic() + RETRY_PAUSE_SECONDS)
+            while time.monotonic() < retry_at and not self._is_terminating():
+                time.sleep(POLL_SECONDS)
+
+    def _offer(self, state: State) -> None:
+        uploaded: list[Source] = [("files", name) for name in self._archive.files if self._sync]
+        with suppress(OSError):
+            self._held.offer(replace(self._archive.index, state=state), dict.fromkeys([*self._unsaved(), *uploaded]))
+        self._on_retry()
+
+    def _store_rest(self, state: State) -> None:
+        archive = self._archive
+        self._store_weights()
+        if self._sync is not None:
+            self._sync.store(archive, self._open_files, state)
+        archive.commit(state)
+        # A training that ended at its start must not hide the results of the one before it.
+        if state is State.SUCCEEDED or archive.files or checkpoint_step(self._launch):
+            self._mark_latest()
+        if state is State.SUCCEEDED and archive.index.format != 1:
+            try:
+                archive.settle()
+            except (PacelineError, OSError) as error:
+                warn(f"some results are not at their usual paths, but `paceline download` finds them: {error}")
+
+    def _store_weights(self) -> None:
+        archive = self._archive
+        statuses = {name: (self._weights_folder / name).stat() for name in self._new_weights()}
+        stored = {(file.name, file.modified) for file in archive.weights.values()}
+        sizes = {name: each.st_size for name, each in statuses.items() if (name, each.st_mtime_ns) not in stored}
+        progress = Progress("storing the final weights", sizes)
+        for name in sizes:
+            archive.check_current()
+            with (self._weights_folder / name).open("rb") as source:
+                file = file_sync.upload(archive, "weights", name, source, os.fstat(source.fileno()), progress)
+            if file is None:
+                raise OSError(f"{name} changed during its upload")
+            archive.weights[name] = file
+
+    def _mark_latest(self) -> None:
+        # Pods without files leave it to the first, because stores limit the rate of writes to one object.
+        is_first = self._launch.role is Role.WORKER and self._launch.ordinal == 0
+        if not self._is_latest and (is_first or self._archive.files):
+            self._archive.mark_latest()
+            self._is_latest = True
+
+
+def policy_of(environment: Mapping[str, str]) -> Results:
+    """Return the part of `spec.results` that pods get."""
+    return Results.model_validate_json(environment.get(results_policy.POLICY, "{}"), extra="ignore")
+
+
+def of_pod(
+    launch: Launch, policy: Results, is_terminating: Callable[[], bool], on_retry: Callable[[], None]
+) -> PodResults | None:
+    """Return the results of the pod with this launch, or None if it has none to keep. Raises UsageError."""
     if launch.results is None or launch.role is Role.COORDINATOR:
         return None
-    folder = Path.cwd()
-    mount = next(parent for parent in (folder, *folder.parents) if parent.is_mount())
-    is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve())
-    if launch.role is Role.WORKER and not is_own and launch.ordinal == 0:
-        _say(f"paceline: the working directory is on the volume at {mount}, so its files are not among the results")
-    return PodResults(launch, launch.results, folder if launch.role is Role.WORKER and is_own else None)
-
-
-def _version(path: Path) -> tuple[int, int] | None:
-    """Return a file's size and change time, or None if it is no file."""
-    with suppress(OSError):
-        if path.is_file():
-            status = path.lstat()
-            return status.st_size, status.st_ctime_ns
-    return None
-
-
-def _listed(names: list[str]) -> str:
-    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(map(repr, names[:NAMES_SHOWN])) + more
-
-
-def _warn(text: str) -> None:
-    _say(script_warnings.PREFIX + text)
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+    directory = None
+    if launch.role is Role.WORKER:
+        if (mount := working_directory.volume_of(Path.cwd())) is None:
+            directory = WorkingDirectory(Path.cwd(), policy.exclude)
+        elif launch.ordinal == 0:
+            say(f"paceline: the working directory is on the volume at {mount}, so its files are not among the results")
+    if not results_policy.is_stored(launch.results):
+        return PodResults(launch, directory)
+    checkpoints = launch.spec.checkpoint
+    resumes = policy.resume or (checkpoints is not None and checkpoints.resume is Resume.AUTO)
+    return StoredResults(launch, directory, resumes, is_terminating, on_retry)

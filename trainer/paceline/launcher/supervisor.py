@@ -4,7 +4,7 @@ The supervisor forwards signals, reaps orphans, starts one process per GPU if th
 the code of the first process that fails. If the pod restarts in place, it reports that failure to the operator instead,
 and starts the processes again for the next attempt.
 With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
-`spec.results`, it saves their results once they have succeeded.
+`spec.results`, it keeps their results.
 """
 
 import ctypes
@@ -13,24 +13,32 @@ import os
 import resource
 import signal
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import startup
-from paceline.launcher import leftovers, operator_link, submitted_code
+from paceline.launcher import leftovers, operator_link, pod_results, submitted_code, working_directory
+from paceline.launcher.pod_messages import say
 from paceline.launcher.pod_output import PodOutput
 from paceline.launcher.pod_processes import PodProcesses
+from paceline.launcher.pod_results import PodResults, StoredResults
+from paceline.launcher.result_files import State
+from paceline.launcher.unfinished_files import TICK_NANOSECONDS
+from paceline.launcher.working_directory import WorkingDirectory
+from paceline.telemetry import failure
 from paceline.telemetry.failure import KEPT_BYTES
 from paceline_core import in_place
-from paceline_core.errors import LaunchError
+from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
 from paceline_core.in_place import Exit
 from paceline_core.launch import PREFIX, Launch, Role, local_environments
+from paceline_core.results_policy import HOLD_SECONDS, Outcome
 
 if TYPE_CHECKING:
     from paceline.launcher.pod_report import PodReport
-    from paceline.launcher.pod_results import PodResults
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
@@ -40,6 +48,17 @@ NOT_FOUND = 127
 NOT_RUNNABLE = 126
 TERMINATED = 128 + signal.SIGTERM
 QUOTED_OUTPUT = 2048  # Characters that stand in for a missing termination message, as with the kubelet.
+BRIEF_HOLD_SECONDS = 5.0  # For a failed pod that the operator learns of only when it exits.
+
+
+@dataclass(frozen=True)
+class AttemptEnd:
+    """The end of a pod's processes in one attempt."""
+
+    code: int
+    state: State = State.FAILED
+    is_kept: bool = False  # The operator has been told, and the pod waits for its decision.
+    was_killed: bool = False  # A signal ended them, possibly in the middle of a write.
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -78,7 +97,10 @@ class Supervisor:
         self._environments = environments
         self._environment = dict(os.environ)  # That of the current attempt.
         self._link = operator_link.of_pod(self._environment)
-        self._results = _results(self._environment)
+        self._results: PodResults | None = None  # From the first attempt on.
+        self._outcome = ""
+        self._is_preparing = False
+        self._began = time.time_ns() - TICK_NANOSECONDS
         self._shared_memory = leftovers.SharedMemory(self._environment.get(in_place.SHARED_MEMORY))
         self._oom_kills = leftovers.oom_kills()
         self._processes = PodProcesses(self._environment)
@@ -89,28 +111,39 @@ class Supervisor:
         _adopt_orphans()
         for number in FORWARDED:
             signal.signal(number, self._forward)
-        while True:
-            ended, is_kept = self._run_attempt()
-            if not (is_kept and self._await_restart(ended)):
-                break
+        ended = self._run_attempt()
+        while ended.is_kept and self._await_restart():
+            ended = self._run_attempt()
+        if self._results and not isinstance(self._results, StoredResults):
+            self._hold(self._results, ended)
         if self._link:
             self._link.close()
-        if self._results and not ended.was_ordered:
-            self._results.hold(lambda: self._is_terminating)
-        # Some scripts exit with 0 when they are interrupted, and the pod must not look as if it had succeeded.
-        is_interrupted = ended.was_ordered and self._environment.get(PREFIX + "ROLE") == Role.WORKER
-        return ended.code or (TERMINATED if is_interrupted else 0)
+        if self._outcome and not ended.code:
+            failure.write_results(self._outcome, self._termination_log)
+        return ended.code
+
+    @property
+    def _termination_log(self) -> str | None:
+        return self._environment.get(PREFIX + "TERMINATION_LOG")
 
     def _forward(self, number: int, _: object) -> None:
+        if self._is_preparing and number in STOP_SIGNALS:
+            os._exit(128 + number)  # No process runs, and the storage has every file.
         self._is_terminating = self._is_terminating or number in STOP_SIGNALS
         self._processes.forward(number)
 
-    def _run_attempt(self) -> tuple[Exit, bool]:
-        """Run the processes. Return how they ended, and whether the pod is fit for another attempt."""
+    def _run_attempt(self) -> AttemptEnd:
+        """Run the processes, and keep what they leave."""
+        try:
+            variables = self._prepare_results()
+        except (PacelineError, OSError) as error:
+            failure.write(error, self._termination_log)
+            say(f"paceline: {error}")
+            return AttemptEnd(1)
         processes = self._processes
         output = PodOutput()
         report = _report(self._environment, output)
-        inherited = startup.environment(submitted_code.activated(self._environment))
+        inherited = startup.environment(submitted_code.activated(self._environment)) | variables
         inherited |= report.variables if report else {}
         captured = output if report or self._results or self._link else None
         try:
@@ -119,20 +152,102 @@ class Supervisor:
         except OSError as error:
             print(f"cannot run {self._command[0]}: {error.strerror}", file=sys.stderr)
             processes.forward(signal.SIGTERM)
-            return Exit(code=NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE), False
+            return self._save(AttemptEnd(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE), "")
         if report:
             report.start()
         code = processes.wait(self._link.grace_to_stop if self._link else lambda: None)
         output.drain()
         was_terminated = self._is_terminating or processes.was_ordered
-        is_kept = (code != 0 or processes.was_ordered) and self._can_stay() and leftovers.end_descendants()
-        if self._results and code == 0 and not (is_kept and self._results.is_held):
-            code = self._results.save(was_terminated)
+        may_stay = (code != 0 or processes.was_ordered) and self._can_stay()
+        # A process that the script left behind would change files while they are stored.
+        is_alone = (may_stay or self._results is not None) and leftovers.end_descendants()
+        ended = self._describe(code, was_terminated, is_kept=may_stay and is_alone)
+        message = self._termination_message() or output.tails().get(processes.failed, "")[-QUOTED_OUTPUT:]
+        if not ended.is_kept:
+            ended = self._save(ended, message)
         if report:
-            report.close(code, terminated=was_terminated)
-        quoted = output.tails().get(processes.failed, "")[-QUOTED_OUTPUT:]
-        message = (self._termination_message() or quoted) if is_kept else ""
-        return Exit(code=code, message=message, was_ordered=processes.was_ordered), is_kept
+            report.close(ended.code if ended.state is State.SUCCEEDED else code, terminated=was_terminated)
+        if self._link and ended.is_kept:  # Report first, or the pods that fail because of this one would be blamed.
+            own_end = Exit(
+                code=code, message=message, was_ordered=processes.was_ordered, needs_new_pod=self._would_start_apart()
+            )
+            self._link.report(own_end, Outcome.TRANSFERRING if isinstance(self._results, StoredResults) else "")
+            ended = self._save(ended, message)
+        return ended
+
+    def _describe(self, code: int, was_terminated: bool, is_kept: bool) -> AttemptEnd:
+        is_worker = self._environment.get(PREFIX + "ROLE") == Role.WORKER
+        if not (was_terminated and (code or is_worker)):
+            return AttemptEnd(code, State.FAILED if code else State.SUCCEEDED, is_kept, code > 128)
+        # Some scripts exit with 0 when they are interrupted, and the pod must not look as if it had succeeded.
+        must_fail = self._processes.was_ordered or isinstance(self._results, StoredResults)
+        return AttemptEnd(code or (TERMINATED if must_fail else 0), State.STOPPED, is_kept, code > 128)
+
+    def _prepare_results(self) -> dict[str, str]:
+        """Restore the working directory, and return the variables for the processes."""
+        if PREFIX + "RESULTS" not in self._environment or not (launch := Launch.from_environment(self._environment)):
+            return {}
+        self._is_preparing = True
+        self._report_results(Outcome.TRANSFERRING)
+        try:
+            self._results = self._results or pod_results.of_pod(
+                launch,
+                pod_results.policy_of(self._environment),
+                is_terminating=lambda: self._is_terminating,
+                on_retry=lambda: self._report_results(Outcome.RETRYING),
+            )
+            return self._results.begin(launch) if self._results else {}
+        finally:
+            self._is_preparing = False
+            self._report_results("")
+
+    def _save(self, ended: AttemptEnd, message: str) -> AttemptEnd:
+        """Store the results, if there is storage. A pod that cannot do that fails."""
+        if not isinstance(self._results, StoredResults):
+            return ended
+        self._report_results(Outcome.TRANSFERRING)
+        try:
+            self._report_results(self._results.save(ended.state, ended.was_killed, message))
+        except ResultsNotSaved as error:
+            self._report_results(Outcome.UPLOAD_FAILED)
+            if not ended.code:
+                failure.write(error, self._termination_log)
+            say(f"paceline: {error}")
+            return AttemptEnd(ended.code or 1, ended.state)
+        return ended
+
+    def _hold(self, results: PodResults, ended: AttemptEnd) -> None:
+        """Wait for the client to fetch the results, unless the training continues without this pod."""
+        link = self._link
+
+        def is_interrupted() -> bool:
+            return self._is_terminating or bool(link and not link.is_released and link.grace_to_stop() is not None)
+
+        if ended.state is not State.SUCCEEDED and is_interrupted():
+            return
+        is_final = ended.state is State.SUCCEEDED or bool(link and link.is_released)
+        self._report_results(Outcome.TRANSFERRING)
+        seconds = HOLD_SECONDS if is_final else BRIEF_HOLD_SECONDS
+        self._report_results(results.hold(ended.state, seconds, is_interrupted))
+
+    def _report_results(self, outcome: str) -> None:
+        self._outcome = outcome
+        if self._link:
+            self._link.report(results=outcome)
+
+    def _would_start_apart(self) -> bool:
+        """Return True if the script may resume from a file of its own that the other pods lack."""
+        try:
+            launch = Launch.from_environment(self._environment)
+            folder = Path.cwd()
+        except (LaunchError, OSError):
+            return False
+        if launch is None or launch.role is not Role.WORKER or launch.spec.workers.replicas == 1:
+            return False
+        has_checkpoints = launch.spec.checkpoint is not None and not launch.spec.checkpoint.optional
+        if has_checkpoints or isinstance(self._results, StoredResults) or working_directory.volume_of(folder):
+            return False
+        return WorkingDirectory(folder, pod_results.policy_of(self._environment).exclude).has_changed_since(self._began)
 
     def _can_stay(self) -> bool:
         """Return True if a restart may follow. Only a container that exits is reported as out of memory."""
@@ -144,9 +259,9 @@ class Supervisor:
             return Path(self._environment[PREFIX + "TERMINATION_LOG"]).read_text(errors="replace")[-KEPT_BYTES:]
         return ""
 
-    def _await_restart(self, ended: Exit) -> bool:
+    def _await_restart(self) -> bool:
         """Wait for the order to start the next attempt, and prepare for it. Return False if none comes."""
-        order = self._link.await_restart(ended, lambda: self._is_terminating) if self._link else None
+        order = self._link.await_restart(lambda: self._is_terminating) if self._link else None
         if order is None:
             return False
         with suppress(KeyError, OSError):
@@ -166,15 +281,6 @@ def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | N
     from paceline.launcher import pod_report
 
     return pod_report.of_pod(environment, output)
-
-
-def _results(environment: Mapping[str, str]) -> "PodResults | None":
-    """Return the pod's results, or None if it has none to keep."""
-    if PREFIX + "RESULTS" not in environment or (launch := Launch.from_environment(environment)) is None:
-        return None
-    from paceline.launcher import pod_results
-
-    return pod_results.of_pod(launch)
 
 
 def _adopt_orphans() -> None:

@@ -7,6 +7,7 @@ import json
 import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,7 @@ def too_late(error: BaseException) -> bool:
     return _of_a_library(error, TOO_LATE)
 
 
-def write_summary(summary: dict[str, Any], path: str | None) -> None:
+def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> None:
     """Write the training's summary to the failure file, where the operator reads it from the terminated pod.
 
     The summary includes as many of the script's reported values as fit.
@@ -64,9 +65,20 @@ def write_summary(summary: dict[str, Any], path: str | None) -> None:
     figures = {name: value for name, value in summary.items() if name != "reported"}
 
     def text(count: int) -> str:
-        return json_text.dumps({"summary": {**figures, "reported": dict(reported[:count])}})
+        return json_text.dumps({**more, "summary": {**figures, "reported": dict(reported[:count])}})
 
     Path(path).write_text(text(_most_that_fit(len(reported), text)))
+
+
+def write_results(outcome: str, path: str | None) -> None:
+    """Add what became of a succeeded pod's results to the start of its termination message."""
+    if path is None:
+        return
+    try:
+        write_summary(json.loads(Path(path).read_text())["summary"], path, results=outcome)
+    except (OSError, ValueError, LookupError, TypeError):  # Only server 0 has a summary.
+        with suppress(OSError):
+            Path(path).write_text(json_text.dumps({"results": outcome}))
 
 
 def write(error: BaseException, path: str | None, more: Mapping[str, Any] | None = None) -> None:

@@ -59,7 +59,7 @@ class ObjectFolder:
         """Check the permissions by listing objects, then writing and deleting one."""
         bucket = self._bucket()
         key = self._key(f".paceline-{os.getpid()}-{os.urandom(4).hex()}")
-        bucket.sizes(self._key())
+        bucket.children(self._key())
         bucket.create(key, b"Paceline tries whether it may write here.\n")
         bucket.remove([key])
 
@@ -89,7 +89,7 @@ class ObjectFolder:
 
     def check_replaceable(self) -> None:
         """Raise CheckpointTooNew if a newer release saved this checkpoint."""
-        # The write that follows explains a refusal better: the response to a HEAD request has no error code.
+        # The write that follows reports a refusal.
         with suppress(CheckpointDamaged, StoreRefused):
             self.manifest()
 
@@ -128,10 +128,7 @@ class ObjectFolder:
 
     def read(self, name: str, most: int) -> bytes | None:
         """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""
-        try:
-            return self._bucket().read(self._key(name), most)
-        except FileNotFoundError:
-            return None
+        return self._bucket().read(self._key(name), most)
 
     def commit(self, contents: Manifest) -> None:
         """Write the manifest, after checking that every file that it lists exists with the right size."""
@@ -201,24 +198,22 @@ class ObjectFolder:
 
     def _steps(self) -> list[tuple[str, list[str]]]:
         """Return the name and object keys of each step folder, newest first."""
-        keys_by_name: dict[str, list[str]] = {}
-        for key in self._bucket().sizes(self._key()):
-            name = key.removeprefix(self._key()).lstrip("/").partition("/")[0]
-            if NAME.fullmatch(name):
-                keys_by_name.setdefault(name, []).append(key)
-        return sorted(keys_by_name.items(), key=lambda item: step_of(item[0]), reverse=True)
+        bucket = self._bucket()
+        # Listing everything at once would include the results, which can be any number of files.
+        names = sorted(filter(NAME.fullmatch, bucket.children(self._key())), key=step_of, reverse=True)
+        return [(name, keys) for name in names if (keys := list(bucket.sizes(self._key(name))))]
 
     def _bucket(self, timeout: float | None = None) -> ObjectStore:
-        return ObjectStore(_parts(self.url)[0], self.timeout if timeout is None else timeout)
+        return ObjectStore(split_url(self.url)[0], self.timeout if timeout is None else timeout)
 
     def _key(self, *names: str) -> str:
-        return "/".join((*filter(None, [_parts(self.url)[1]]), *names))
+        return "/".join((*filter(None, [split_url(self.url)[1]]), *names))
 
 
 LOCATION_HINT = "give trainings with the same name different checkpoint locations"
 
 
-def _parts(url: str) -> tuple[str, str]:
+def split_url(url: str) -> tuple[str, str]:
     """Split a URL into the bucket's URL and the key prefix."""
     match = URL.fullmatch(url)
     if match is None:

@@ -9,7 +9,7 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import cache, partial
@@ -62,6 +62,21 @@ class ObjectStore:
             lambda: obstore.put(self._store, key, path, chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
         )
 
+    def stream(self, key: str, pieces: Callable[[], Iterable[bytes]], size: int) -> None:
+        """Upload at most `size` bytes atomically. Each try calls `pieces` again."""
+        if size <= PIECE:
+            self._do(key, lambda: obstore.put(self._store, key, b"".join(pieces()), use_multipart=False))
+            return
+        piece = max(PIECE, -(-size // MAX_PIECES))
+        self._do(
+            key,
+            lambda: obstore.put(self._store, key, iter(pieces()), chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
+        )
+
+    def copy(self, source: str, target: str) -> None:
+        """Copy an object inside the store. Raises FileNotFoundError if it is gone."""
+        self._do(target, lambda: obstore.copy(self._store, source, target))
+
     def create(self, key: str, data: bytes) -> bool:
         """Create an object unless it exists. Return False if it exists."""
         try:
@@ -72,10 +87,17 @@ class ObjectStore:
 
     def read(self, key: str, most: int) -> bytes | None:
         """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""
-        size = self.size(key)
-        if size is not None and size > most:
-            raise ValueError(f"has {size} bytes, more than {most}")
-        return None if size is None else b"".join(self.pieces(key, size))
+
+        def get() -> bytes:  # In one request, because the object may be replaced between two.
+            response = obstore.get(self._store, key)
+            if (size := response.meta["size"]) > most:
+                raise ValueError(f"has {size} bytes, more than {most}")
+            return bytes(response.bytes())
+
+        try:
+            return self._do(key, get)
+        except FileNotFoundError:
+            return None
 
     def size(self, key: str) -> int | None:
         """Return an object's size in bytes, or None if it does not exist."""
@@ -99,8 +121,14 @@ class ObjectStore:
 
     def sizes(self, prefix: str) -> Mapping[str, int]:
         """Return the size in bytes of every object under a prefix, by key."""
-        listed = self._do(prefix, lambda: obstore.list(self._store, prefix=prefix).collect())
-        return {str(entry["path"]): int(entry["size"]) for entry in listed}
+        pages = partial(obstore.list, self._store, prefix=prefix, chunk_size=1000)
+        return self._do(prefix, lambda: {str(entry["path"]): int(entry["size"]) for page in pages() for entry in page})
+
+    def children(self, prefix: str) -> list[str]:
+        """Return the names of the objects and folders directly under a prefix."""
+        listed = self._do(prefix, lambda: obstore.list_with_delimiter(self._store, prefix=prefix))
+        keys = (*listed["common_prefixes"], *(entry["path"] for entry in listed["objects"]))
+        return [key.rpartition("/")[2] for key in keys]
 
     def remove(self, keys: list[str]) -> None:
         """Remove objects, ignoring those that are already gone."""
