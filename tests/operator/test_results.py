@@ -9,7 +9,7 @@ from paceline_operator.decisions import status
 from paceline_operator.decisions.decision import TRANSFER_SECONDS
 from paceline_operator.decisions.observe import End
 from tests.operator.builders import Scene, a_spec
-from tests.support.operator_decide import names, settle
+from tests.support.operator_decide import VICTIM, names, settle
 
 STORED = {"to": "s3://bucket"}
 
@@ -47,6 +47,14 @@ def test_restart_waits_until_all_files_are_stored():
     scene.exits("worker-1", 143).exits("ps-0", 143)
     assert settle(scene).restart == ()
     assert len(settle(reports(scene, "worker-0", Outcome.SAVED)).restart) == 3
+
+
+def test_victim_is_not_blamed_while_the_failed_pod_stores_its_files():
+    scene = reports(linked(STORED), "worker-0", Outcome.TRANSFERRING).exits("worker-1", 1, VICTIM)
+    scene.now += 600
+    settle(scene)
+    settle(scene.fail("worker-0", 137, reason="OOMKilled"))
+    assert [failure.reason for failure in scene.state.failures] == ["OutOfMemory"]
 
 
 def test_pod_is_not_deleted_during_an_upload_unless_that_never_ends():

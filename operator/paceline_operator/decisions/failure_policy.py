@@ -85,7 +85,9 @@ def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Dec
     failed = [(p, replace(c, counted=c.counted and counted) if c.victim else c) for p, c in failed]
     pod, cause = pod_failures.root_cause(failed)
     alone = _is_replaced_alone(observed, pod, cause)
-    if alone is None:
+    # A pod that ran out of memory shows that only when it exits, after it has stored its files.
+    awaits_cause = cause.victim and any(observed.is_transferring(p) and not p.waits for p in observed.current)
+    if alone is None or awaits_cause:
         return Decision(observed.state, requeue_after=1.0)
     observed = replace(observed, state=bad_nodes.after_failures(observed, failed))
     if cause.victim and behind is not None and slow_starts.is_excused(behind):

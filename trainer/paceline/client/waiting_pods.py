@@ -39,10 +39,7 @@ class WaitingPod:
     def index(self) -> Index | None:
         """Return the list of the files that the pod holds, or None if it holds none."""
         data = self.store.run("read-index", "", self.replica)
-        if not data:
-            return None
-        self.extend()
-        return result_files.decode(data, Index, self.store.url)
+        return result_files.decode(data, Index, self.store.url) if data else None
 
     def extend(self) -> None:
         """Make the pod wait longer."""

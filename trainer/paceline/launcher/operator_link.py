@@ -23,6 +23,7 @@ POLL_SECONDS = 0.1
 MAX_STRANGERS = 32  # Connections that have not sent the pod's ID. A new one displaces the oldest.
 MAX_LINKS = 4  # A lost operator leaves a connection behind, until the next report fails.
 LONGEST_LINE = 256  # bytes
+CONNECT_SECONDS = 20.0  # An operator that can reach a new pod connects within this time.
 SEND_SECONDS = 1.0
 SILENT_MILLISECONDS = 30_000  # A link is broken if a report stays unacknowledged for this long.
 
@@ -39,6 +40,7 @@ class OperatorLink:
         self._greeting = (folder / in_place.ID_FILE).read_bytes().strip() + b"\n"
         self._listener = listener
         self._timeout = timeouts.operator_return
+        self._expected_by = time.monotonic() + CONNECT_SECONDS
         self._lock = threading.Lock()  # Guards the rest.
         self._report = Report(attempt=attempt)
         self._reported_at = time.monotonic()
@@ -57,6 +59,11 @@ class OperatorLink:
         """Return True if an operator may still order a restart."""
         with self._lock:
             return not self._is_over and (bool(self._links) or self._unlinked_at is not None)
+
+    def await_operator(self, is_terminating: Callable[[], bool]) -> None:
+        """Wait for the first connection, if the pod has only just started."""
+        while not (self.may_restart() or self._is_over or is_terminating()) and time.monotonic() < self._expected_by:
+            time.sleep(POLL_SECONDS)
 
     @property
     def is_released(self) -> bool:

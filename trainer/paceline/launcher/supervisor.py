@@ -48,7 +48,7 @@ NOT_FOUND = 127
 NOT_RUNNABLE = 126
 TERMINATED = 128 + signal.SIGTERM
 QUOTED_OUTPUT = 2048  # Characters that stand in for a missing termination message, as with the kubelet.
-BRIEF_HOLD_SECONDS = 5.0  # For a failed pod that the operator learns of only when it exits.
+BRIEF_HOLD_SECONDS = 10.0  # For a failed pod that the operator learns of only when it exits.
 
 
 @dataclass(frozen=True)
@@ -158,6 +158,8 @@ class Supervisor:
         code = processes.wait(self._link.grace_to_stop if self._link else lambda: None)
         output.drain()
         was_terminated = self._is_terminating or processes.was_ordered
+        if code and self._results and self._link:  # Only the operator knows whether this failure is the last.
+            self._link.await_operator(lambda: self._is_terminating)
         may_stay = (code != 0 or processes.was_ordered) and self._can_stay()
         # A process that the script left behind would change files while they are stored.
         is_alone = (may_stay or self._results is not None) and leftovers.end_descendants()

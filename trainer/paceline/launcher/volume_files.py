@@ -55,7 +55,9 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
             yield result_files.encode(result_files.find(training, *uid))
         case ["read-index", results, pod]:
             index = result_files.read_index(results, pod)
-            yield b"" if index is None else result_files.encode(index)
+            if index is not None:
+                os.utime(Path(results, result_files.index_name(pod)))  # The pod now waits for the download.
+                yield result_files.encode(index)
         case ["read-results", results]:
             for path, size in json.load(source).items():
                 yield from result_files.contents(results, path, size)
