@@ -182,7 +182,7 @@ class StoredResults(PodResults):
                 if deadline is None:
                     deadline = time.monotonic() + seconds
                     holds = f"{self._launch.name} retries for {seconds / 60:g} minutes"
-                    warn(f"the results are not stored yet ({error}); {holds}, and `paceline download` can fetch them")
+                    say(f"paceline: the upload failed ({error}); {holds}, and `paceline download` can fetch the files")
                     self._offer(state)
                 if time.monotonic() >= deadline:
                     self._held.wait(0, self._is_terminating)
