@@ -86,7 +86,7 @@ class PodResults:
         if launch.role is Role.WORKER:
             processes = launch.spec.workers.processes
             ranks = range(launch.ordinal * processes, (launch.ordinal + 1) * processes)
-            patterns = weight_files.of_workers(ranks) if launch.spec.ring else ()
+            patterns = weight_files.of_workers(ranks, launch.spec.ring)
         else:
             patterns = weight_files.of_server(launch.ordinal)
         paths = (path for pattern in patterns for path in sorted(self._weights_folder.glob(pattern)))

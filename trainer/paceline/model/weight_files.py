@@ -31,14 +31,14 @@ def tables_file(ordinal: int, pair: int) -> str:
     return f"weights-ps-{ordinal}.{pair}.tables.safetensors"
 
 
-def worker_file(rank: int, model: int = 0) -> str:
-    """Return the name of the file with one worker's chunks of a sharded model."""
+def worker_file(rank: int, model: int | str = 0) -> str:
+    """Return the name of the file with one worker's chunks of a model."""
     return f"weights-worker-{rank}.{model}.safetensors"
 
 
-def of_workers(ranks: range) -> tuple[str, ...]:
-    """Return the patterns of the files that these workers of a ring write."""
-    return *WHOLE, *(f"weights-worker-{rank}.*" for rank in ranks)
+def of_workers(ranks: range, is_ring: bool = True) -> tuple[str, ...]:
+    """Return the patterns of the files that these workers write."""
+    return *(WHOLE if is_ring else ()), *(f"weights-worker-{rank}.*" for rank in ranks)
 
 
 def of_server(ordinal: int) -> tuple[str, ...]:
