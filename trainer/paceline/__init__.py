@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
+    from paceline.data.data_parallel import DataParallel
     from paceline.telemetry.worker.step_metrics import LastStep
     from paceline.worker.training import Training
     from paceline_core.launch import Launch
@@ -60,6 +61,8 @@ __all__ = [
     "WorkerQuarantined",
     "all_gather",
     "completed_steps",
+    "data_parallel_rank",
+    "data_parallel_size",
     "distribute",
     "epochs",
     "finished",
@@ -120,6 +123,8 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     training = _training()
     if training:
         training.distribute(model, optimizer, total_steps)
+        if training.trainer and (ranks := training.trainer.data_ranks):
+            _data_parallel().set(ranks.index(rank()), len(ranks))
     elif hasattr(model, "named_modules"):
         from paceline.model import embeddings
 
@@ -309,6 +314,29 @@ def world_size() -> int:
     return launch.world_size if launch else 1
 
 
+def data_parallel_rank() -> int:
+    """Return the number of this worker's share of the data, from 0.
+
+    It equals `rank()`, except with tensor parallelism, where workers that compute the same batches have the same one.
+    Call it after `distribute` there, because the model's mesh decides it.
+
+    Example:
+        own_files = files[paceline.data_parallel_rank() :: paceline.data_parallel_size()]
+    """
+    return _data_parallel().read()[0]
+
+
+def data_parallel_size() -> int:
+    """Return the number of shares into which `shard` splits the data, or 1 in a standalone run.
+
+    It equals `world_size()`, except with tensor parallelism. Call it after `distribute` there.
+
+    Example:
+        total = paceline.mean(count) * paceline.data_parallel_size()
+    """
+    return _data_parallel().read()[1]
+
+
 def all_gather(value: Any) -> list[Any]:
     """Gather a small value from every worker.
 
@@ -431,7 +459,8 @@ def state(**objects: Any) -> None:
     Args:
         **objects: Objects with `state_dict()` and `load_state_dict()`, dicts, dataclasses, and random generators of
             torch, NumPy or Python. A state may hold numbers, strings and tensors, and lists, tuples and dicts of
-            these. Restoring a dict or dataclass replaces its values, so always read them through it.
+            these. Restoring a dict or dataclass replaces its values, so always read them through it. With a sharded
+            model, the tensors may be DTensors, which every worker must then hold under the same keys.
 
     Raises:
         UsageError: An object has no state that can be saved.
@@ -479,6 +508,13 @@ def report(**values: Any) -> None:
     training = _training()
     if training:
         training.report(values)
+
+
+@cache
+def _data_parallel() -> "DataParallel":
+    from paceline.data.data_parallel import DataParallel
+
+    return DataParallel(rank(), world_size())
 
 
 @cache

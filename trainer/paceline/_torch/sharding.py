@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -10,13 +10,41 @@ from paceline._torch import compat
 
 FEATURE = "a sharded model"
 GLOO_AVERAGES = "2.16"  # The oldest torch in which gloo's reduce-scatter is known to average. In 2.8 it does not.
+COLLECTIVE_COUNT = "torch.distributed:ProcessGroup._get_sequence_number_for_group"
 # The levels that activation checkpointing and torch.compile add to the names of a model's tensors.
 WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod")
+
+
+class TensorLayout(NamedTuple):
+    """How a tensor is divided among the workers. An ordinary tensor has no mesh."""
+
+    mesh: Any
+    placements: tuple[Any, ...]
+    shape: torch.Size
 
 
 def is_dtensor(value: object) -> bool:
     """Return True for a DTensor."""
     return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
+def is_shard(value: Any) -> bool:
+    """Return True for a DTensor whose local values are final, unlike the terms of a pending sum."""
+    return is_dtensor(value) and not any(placement.is_partial() for placement in value.placements)
+
+
+def layout_of(tensor: Any) -> TensorLayout:
+    """Return the layout of any tensor."""
+    if is_dtensor(tensor):
+        return TensorLayout(tensor.device_mesh, tuple(tensor.placements), tensor.shape)
+    return TensorLayout(None, (), tensor.shape)
+
+
+def is_freed(tensor: torch.Tensor) -> bool:
+    """Return True for a whole parameter that FSDP2 has gathered and whose memory it has released again."""
+    values = local(tensor)
+    is_ordinary = type(values) is torch.Tensor and values.layout is torch.strided
+    return is_ordinary and values.numel() > 0 and not values.untyped_storage().nbytes()
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -60,6 +88,12 @@ def fsdp_meshes(model: torch.nn.Module) -> Iterator[Any]:
         state = compat.required("torch.distributed.fsdp:FSDPModule._get_fsdp_state", FEATURE)(module)
         groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
         yield from (group.mesh_info.mesh for group in groups if group is not None)
+
+
+def collective_count(mesh: Any) -> int:
+    """Return the number of collectives so far among the workers from which FSDP2 gathers parameters."""
+    count = compat.optional(COLLECTIVE_COUNT, "a sharded model cannot evaluate on streams of unequal lengths")
+    return int(count(mesh.get_group(mesh.ndim - 1))) if count and torch.distributed.is_initialized() else 0
 
 
 def own_name(name: str) -> str:

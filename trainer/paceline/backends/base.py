@@ -88,6 +88,10 @@ class TrainingBackend(Backend, ResumeHost):
     def prefetch(self, ids: Mapping[torch.nn.Module, torch.Tensor]) -> None:
         """Start pulling the rows that the next step looks up, if the tables are on servers."""
 
+    def collective_count(self) -> int | None:
+        """Return a count that grows with each forward pass that needs other workers, or None if none does."""
+        return None
+
     def has_loaded_weights(self) -> bool:
         """Return True if the script has given its parameters other values since the last step."""
         return False

@@ -12,8 +12,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from paceline.checkpoint.manifest import RUN_ID_KEY, SHARDED, WHOLE, WITH_TABLES, Manifest, StoredFile
-from paceline.checkpoint.part_report import SHARD, TABLES_KIND, PartReport, check_file
+from paceline.checkpoint.manifest import (
+    RUN_ID_KEY,
+    SHARDED,
+    WHOLE,
+    WITH_SHARDED_OBJECTS,
+    WITH_TABLES,
+    Manifest,
+    StoredFile,
+)
+from paceline.checkpoint.part_report import OBJECTS_FILE, SHARD, TABLES_KIND, PartReport, check_file
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
@@ -27,6 +35,10 @@ STATE_SECONDS = 1800.0  # The longest wait for a worker's state while the traini
 LAST = 0  # Used instead of a step to mark a worker's final state.
 REASON_LENGTH = 1000  # Maximum characters of the reason why a part could not be written.
 NOT_SAVED = "a checkpoint could not be saved, and the training continues: "
+SHARDS_MISSING = (
+    "only some workers have sharded tensors in the objects of paceline.state(), so shards are missing; keep such "
+    "tensors on every worker"
+)
 log = logging.getLogger("paceline")
 
 
@@ -272,6 +284,9 @@ class Completion:
         for worker in sorted(missing & self._last_states.keys()):
             self._write_state(pending, worker, self._last_states[worker])
         files = [*(file for _, part in sorted(pending.parts.items()) for file in part), *pending.workers.values()]
+        if 0 < sum(file.name.endswith(OBJECTS_FILE) for file in files) < self._count:
+            self._abandon(pending.step, SHARDS_MISSING)
+            return
         manifest = new_manifest(self._launch, pending.step, pending.versions or (), self._count, self._store(), files)
         lookup.of_step(self._root, pending.step).commit(manifest)
         with self._lock:
@@ -330,7 +345,7 @@ def new_manifest(
 
 def _format(files: Sequence[StoredFile]) -> int:
     if any(file.name.startswith(SHARD) for file in files):
-        return SHARDED
+        return WITH_SHARDED_OBJECTS if any(file.name.endswith(OBJECTS_FILE) for file in files) else SHARDED
     return WITH_TABLES if any(f".{TABLES_KIND}." in file.name for file in files) else WHOLE
 
 

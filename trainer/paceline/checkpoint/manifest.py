@@ -8,6 +8,7 @@
 
 That is format 1. A sharded model has format 2, with the files of shards.py instead of those that start with `ps-`.
 Format 3 is format 1 with embedding tables, in files such as `ps-0.0.tables.safetensors` (model/table_files.py).
+Format 4 is format 2 with the sharded tensors of other objects, in files such as `shard-0.0.objects.safetensors`.
 
 The manifest's first member is the SHA-256 of its stored bytes without that line, so a change to any byte is detected.
 
@@ -31,7 +32,8 @@ FILE = "checkpoint.json"
 WHOLE = 1
 SHARDED = 2
 WITH_TABLES = 3
-FORMAT = WITH_TABLES  # The newest format that this release reads.
+WITH_SHARDED_OBJECTS = 4
+FORMAT = WITH_SHARDED_OBJECTS  # The newest format that this release reads.
 RUN_ID_KEY = "run-id"  # In `store`, where older releases accept any key.
 CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
@@ -188,5 +190,5 @@ def _read_fields(value: Mapping[str, Any]) -> Manifest:
 
 
 READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = dict.fromkeys(
-    (WHOLE, SHARDED, WITH_TABLES), _read_fields
+    (WHOLE, SHARDED, WITH_TABLES, WITH_SHARDED_OBJECTS), _read_fields
 )

@@ -8,6 +8,7 @@ from paceline.transport.messages import Message
 SHA256 = re.compile(r"[0-9a-f]{64}")
 SHARD = "shard-"  # The start of the names of a sharded model's files.
 TABLES_KIND = "tables"  # Beside `parameters` and `optimizer`, in the names of a server's files.
+OBJECTS_FILE = ".objects.safetensors"  # The end of the name of a worker's file with the shards of registered objects.
 
 
 class PartReport(Message, frozen=True):
@@ -33,6 +34,7 @@ def check_file(file: StoredFile, ordinal: int) -> None:
     known = (
         rf"(ps-|{SHARD}){ordinal}\.\d+\.(parameters|optimizer|{TABLES_KIND})\.safetensors|{SHARD}{ordinal}\.\d+\.json"
     )
+    known += "|" + re.escape(shard_name(ordinal, 0) + OBJECTS_FILE)
     known += r"|pair-\d+\.json" if ordinal == 0 else ""
     if not re.fullmatch(known, file.name) or file.nbytes < 0 or not SHA256.fullmatch(file.sha256):
         raise ValueError(f"{file.name[:100]!r} is not a file of part {ordinal}")

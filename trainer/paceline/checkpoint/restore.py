@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint.manifest import SHARDED, Manifest
+from paceline.checkpoint.manifest import SHARDED, WITH_SHARDED_OBJECTS, Manifest
 from paceline.checkpoint.part_report import shard_name
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
@@ -112,7 +112,7 @@ class Restored:
     @property
     def is_sharded(self) -> bool:
         """Return True for the checkpoint of a sharded model."""
-        return self.manifest.format == SHARDED
+        return self.manifest.format in (SHARDED, WITH_SHARDED_OBJECTS)
 
     def check_model(self, pair: int, signature: Signature, is_sharded: bool = False) -> None:
         """Raise ModelMismatch if the model or optimizer differs from the saved one. Can raise CheckpointDamaged.

@@ -1,7 +1,8 @@
-"""Write and read the files of a sharded model's checkpoint, which has format 2.
+"""Write and read the files of a sharded model's checkpoint, which has format 2 or 4.
 
     shard-2.0.parameters.safetensors   worker 2's chunks of the first optimizer group's model, under the model's names
     shard-2.0.optimizer.safetensors    its chunks of the optimizer state, named `parameter index:key`
+    shard-2.0.objects.safetensors      in format 4, its chunks of registered objects; only the first group has it
     shard-2.0.json                     the index: every tensor of the group, and the chunk of it that these files hold
 
 torch.distributed.checkpoint works out which parts of the saved chunks make up a worker's own. The indexes are small, so
@@ -20,7 +21,7 @@ from safetensors.torch import save_file
 
 from paceline.checkpoint import saved_tensors, weights
 from paceline.checkpoint.manifest import StoredFile
-from paceline.checkpoint.part_report import shard_name
+from paceline.checkpoint.part_report import OBJECTS_FILE, shard_name
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.model import sharded_weights
@@ -29,7 +30,7 @@ from paceline.telemetry import json_text
 from paceline_core import finiteness
 from paceline_core.errors import CheckpointDamaged
 
-Kind = Literal["parameters", "optimizer"]
+Kind = Literal["parameters", "optimizer", "objects"]
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -42,12 +43,13 @@ class Entry(msgspec.Struct, frozen=True):
     sizes: tuple[int, ...] | None
 
 
-class Index(msgspec.Struct, frozen=True):
+class Index(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of one worker's files for one optimizer group. `values` is the state that is not a tensor."""
 
     parameters: dict[str, Entry]
     optimizer: dict[str, Entry]
     values: dict[str, Any]
+    objects: dict[str, Entry] = msgspec.field(default_factory=dict)
 
 
 class Target(NamedTuple):
@@ -91,6 +93,7 @@ class ShardPart:
     values: dict[str, Any]
     trained: tuple[str, ...]  # The keys of the parameters that must be finite.
     signature: Mapping[str, Any] | None  # Only the first worker has it.
+    objects: Chunks | None = None
 
     def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
         """Write the files. Raises ValueError for non-finite weights, or a storage error."""
@@ -99,12 +102,15 @@ class ShardPart:
             raise ValueError(finiteness.of_weights(name))
         where.check_replaceable()
         prefix = shard_name(ordinal, self.pair)
-        index = msgspec.json.encode(Index(self.parameters.entries, self.optimizer.entries, self.values))
+        objects = self.objects.entries if self.objects else {}
+        index = msgspec.json.encode(Index(self.parameters.entries, self.optimizer.entries, self.values, objects))
         files = [
             where.write(f"{prefix}.parameters.safetensors", self.parameters.save),
             where.write(f"{prefix}.optimizer.safetensors", self.optimizer.save),
             where.write(f"{prefix}.json", lambda path: path.write_bytes(index)),
         ]
+        if self.objects is not None:
+            files.append(where.write(prefix + OBJECTS_FILE, self.objects.save))
         if self.signature is not None:
             signature = json_text.dumps(self.signature)
             files.append(where.write(f"pair-{self.pair}.json", lambda path: path.write_text(signature)))

@@ -41,6 +41,8 @@ class WorkerSnapshot:
     param_groups: list[list[dict[str, Any]]] = field(default_factory=list)
     requires_grad: list[list[bool]] = field(default_factory=list)
     initial_state_digests: list[str] | None = None  # See LoadedStates.
+    # See OptimizerExtras. Only checkpoints have them. With a whole model, the list is empty except on worker 0.
+    optimizer_extras: list[dict[str, Any]] | None = None
 
     # The script's changes after the step, by tensor index. The checkpoint's weights do not include them.
     changed_parameters: list[dict[int, torch.Tensor]] = field(default_factory=list)
@@ -109,6 +111,7 @@ STORED_KEYS = {
     "param_groups": "groups",
     "requires_grad": "trains",
     "initial_state_digests": "loaded",
+    "optimizer_extras": "optimizer_extras",
     "changed_parameters": "changed",
     "changed_untrained": "untrained",
     "loaded_optimizer_states": "given",

@@ -30,6 +30,7 @@ from paceline.data.policy import DataPolicy
 from paceline.data.random_state import owners_of
 from paceline.data.remainder import WHOLE, Remainder
 from paceline.data.sampling import fingerprint
+from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
 
@@ -53,6 +54,16 @@ CANNOT_PAD = (
     "worker-{rank}'s share of a stream is shorter than another worker's and cannot be read again, but each step needs "
     "all workers; make the stream's __iter__ start from the beginning, or give all workers equally many batches"
 )
+EVALUATED_TWICE = (
+    "worker-%d's share of a stream is shorter than another worker's, but each forward pass of a sharded model needs "
+    "all workers, so it repeats batches, which count twice in an evaluation; give all workers equally many batches, or "
+    "evaluate the whole stream on every worker, without paceline.shard()"
+)
+NOTHING_TO_EVALUATE = (
+    "worker-%d's share of a stream has no batches, so the others will wait in vain if they evaluate a sharded model on "
+    "theirs; give every worker data"
+)
+CollectiveCount = Callable[[], int | None]  # See TrainingBackend.collective_count.
 
 
 class BatchSource(Protocol):
@@ -81,7 +92,13 @@ class BatchSource(Protocol):
 
 
 def batch_source(
-    loader: Any, sets: DataSets, rank: int, world_size: int, presharded: bool | None = None, lengths: Any = None
+    loader: Any,
+    sets: DataSets,
+    rank: int,
+    world_size: int,
+    presharded: bool | None = None,
+    lengths: Any = None,
+    collectives: CollectiveCount = nothing,
 ) -> BatchSource:
     """Choose how to shard a loader; see paceline.shard for the options. Raises UsageError if it cannot be sharded."""
     if presharded not in (None, True, False):
@@ -93,7 +110,7 @@ def batch_source(
     if not isinstance(loader, DataLoader):
         _check_yields_batches(loader)
         data_set = sets.get(loader, _name(loader), None, None if _is_weakly_referenceable(loader) else loader)
-        return _stream_source(loader, data_set, sets.policy, presharded)
+        return _stream_source(loader, data_set, sets.policy, presharded, collectives)
     if isinstance(loader.dataset, IterDataPipe | MapDataPipe):
         raise UsageError(
             "paceline.shard() cannot shard a torch data pipe, because DataLoader shards it too in some modes; make "
@@ -108,7 +125,7 @@ def batch_source(
         _check_division(divided, rank, world_size)
         return Divided(loader, data_set, compares=presharded is None)
     if presharded or _is_custom(loader) or isinstance(loader.dataset, IterableDataset):
-        return _stream_source(loader, data_set, sets.policy, presharded)
+        return _stream_source(loader, data_set, sets.policy, presharded, collectives)
     checked = None if lengths is None else Lengths(lengths, loader.dataset)
     return Indexed(loader, data_set, compares=presharded is None, lengths=checked)
 
@@ -138,11 +155,13 @@ def _is_custom(loader: DataLoader[Any]) -> bool:
     return type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
 
 
-def _stream_source(loader: Any, data_set: DataSet, policy: DataPolicy, presharded: bool | None) -> BatchSource:
+def _stream_source(
+    loader: Any, data_set: DataSet, policy: DataPolicy, presharded: bool | None, collectives: CollectiveCount
+) -> BatchSource:
     if presharded:
-        return Divided(loader, data_set, pads=policy.pads_streams)
+        return Divided(loader, data_set, pads=policy.pads_streams, collectives=collectives)
     if presharded is None and policy.splits_by_shards and hugging_face.can_split(loader, data_set.world_size):
-        return SplitByShards(loader, data_set, pads=policy.pads_streams)
+        return SplitByShards(loader, data_set, pads=policy.pads_streams, collectives=collectives)
     return Stream(loader, data_set, compares=presharded is None)
 
 
@@ -211,11 +230,20 @@ class Divided:
     """A loader that the script has sharded itself. Its sampler, seed and `set_epoch` are left alone.
 
     If `pads` is True, the workers' shares may differ in length. Once an iteration has made a step, they agree before
-    each batch on whether the epoch continues, and a worker whose share has ended reads it again. If `compares` is True,
-    the loader's sampler shards a dataset that is compared between workers.
+    each batch on whether the epoch continues, and a worker whose share has ended reads it again. They also do so after
+    a batch that took `collectives`, as a sharded model's forward pass does. If `compares` is True, the loader's sampler
+    shards a dataset that is compared between workers.
     """
 
-    def __init__(self, loader: Any, data_set: DataSet, pads: bool = False, compares: bool = False) -> None:
+    def __init__(
+        self,
+        loader: Any,
+        data_set: DataSet,
+        pads: bool = False,
+        compares: bool = False,
+        collectives: CollectiveCount = nothing,
+    ) -> None:
+        self._collectives = collectives
         self._compares = compares
         self._loader = loader
         self._pads = pads
@@ -253,19 +281,30 @@ class Divided:
         """Yield the rest of this worker's batches after `given`, and more for as long as another worker has any."""
         epochs = self.data_set.epochs
         iteration = next(iter(epochs.open()))
+        count = self._collectives()
 
-        def is_training() -> bool:
-            return iteration.steps > 0 and not epochs.is_seeking()  # One worker alone may evaluate or peek.
+        def needs_all() -> bool:
+            nonlocal count
+            before = count
+            count = self._collectives()
+            # Otherwise one worker alone may evaluate or peek.
+            return (iteration.steps > 0 or before not in (None, count)) and not epochs.is_seeking()
 
         for batch in source:
-            if is_training():
+            if needs_all():
                 self.data_set.any_worker_has_data(True)
             given += 1
             yield batch
         if not given and not iteration.steps and torch.is_grad_enabled():
             raise UsageError(EMPTY_SHARE.format(rank=self.data_set.rank, epoch=epoch))
+        if not given and not iteration.steps and count is not None:
+            script_warnings.warn(NOTHING_TO_EVALUATE, self.data_set.rank)
+        has_warned = False
         padding = islice(self._repeated(), max(0, given - self.data_set.loader_states.last_length), None)
-        while is_training() and self.data_set.any_worker_has_data(False):
+        while needs_all() and self.data_set.any_worker_has_data(False):
+            if not iteration.steps and not has_warned:
+                has_warned = True
+                script_warnings.warn(EVALUATED_TWICE, self.data_set.rank)
             yield next(padding)
 
     def _repeated(self) -> Iterator[Any]:
@@ -286,7 +325,8 @@ class SplitByShards:
 
     is_rereadable = True
 
-    def __init__(self, loader: Any, data_set: DataSet, pads: bool) -> None:
+    def __init__(self, loader: Any, data_set: DataSet, pads: bool, collectives: CollectiveCount) -> None:
+        self._collectives = collectives
         self._loader = loader
         self._pads = pads
         self._stream: Stream | None = None
@@ -318,7 +358,7 @@ class SplitByShards:
             self._has_compared = True
             self.data_set.check_stream(epoch, self._first_digest(epoch))
         own = hugging_face.split(self._loader, self.data_set.index, self.data_set.world_size)
-        return Divided(own, self.data_set, self._pads).batches(epoch, before, on_start)
+        return Divided(own, self.data_set, self._pads, collectives=self._collectives).batches(epoch, before, on_start)
 
     def _first_digest(self, epoch: int) -> str:
         with self.data_set.random(epoch, ()).drawing():
@@ -449,8 +489,8 @@ def _check_division(sampler: Any, rank: int, world_size: int) -> None:
     if (sampler.rank, sampler.num_replicas) != (rank, world_size):
         raise UsageError(
             f"the loader's {type(sampler).__qualname__} is for rank {sampler.rank} of {sampler.num_replicas}, but "
-            f"this is worker {rank} of {world_size}; pass it paceline.rank() and paceline.world_size() (with tensor "
-            "parallelism, the data-parallel ones), or remove it and let paceline.shard() shard the samples"
+            f"this is worker {rank} of {world_size}; pass it paceline.data_parallel_rank() and "
+            "paceline.data_parallel_size(), or remove it and let paceline.shard() shard the samples"
         )
 
 

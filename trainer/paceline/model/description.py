@@ -6,7 +6,7 @@ from collections.abc import Iterable, Set
 import torch
 
 from paceline._torch.remote_tensors import is_remote
-from paceline._torch.sharding import fsdp_modules, is_dtensor, uses_fsdp1
+from paceline._torch.sharding import fsdp_modules, is_dtensor, own_name, uses_fsdp1
 from paceline._torch.tensors import transient_buffers, uncompiled
 from paceline.model import optimizers
 from paceline.model.signature import ITEM_BYTES, TRAINABLE, Signature, TensorInfo
@@ -122,6 +122,11 @@ def model_alone(model: torch.nn.Module) -> Signature:
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     infos = tuple(TensorInfo(n, tuple(p.shape), str(p.dtype).removeprefix("torch.")) for n, p in trained)
     return Signature("", (), infos, (0,) * len(infos), (), (), (), {})
+
+
+def parameter_names(model: torch.nn.Module) -> set[str]:
+    """Return the names of a model's parameters without wrappers. Merging an adapter, for example, changes them."""
+    return {own_name(name) for name, _ in model.named_parameters(remove_duplicate=False)}
 
 
 def frozen_parameters(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import count, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,10 +66,10 @@ def merge(folder: Path) -> tuple[str, str | None]:
     Raises FileNotFoundError if nothing was written, ValueError if a part is missing, and OSError.
     """
     non_finite = None
-    if (folder / worker_file(0)).exists():
-        _merge_workers(folder)
-    elif not (folder / FILE).exists():
+    is_sharded = (folder / worker_file(0)).exists() and not (folder / shard_file(0)).exists()
+    if not is_sharded and not (folder / FILE).exists():
         non_finite = _merge_servers(folder)
+    _merge_workers(folder)  # With servers, a worker writes a model only if theirs is out of date.
     written = [path for pattern in WHOLE for path in sorted(folder.glob(pattern))]
     return _digest(written), non_finite
 
@@ -88,7 +88,8 @@ def is_finite(data: bytes | memoryview, dtype: str, allows_infinity: bool) -> bo
 
 def _merge_workers(folder: Path) -> None:
     merged = []
-    for model in takewhile(lambda number: (folder / worker_file(0, number)).exists(), count()):
+    numbers = (path.name.split(".")[1] for path in folder.glob(worker_file(0, "*")))
+    for model in sorted(map(int, filter(str.isdecimal, numbers))):
         workers = int(safetensors_files.contents(folder / worker_file(0, model))[1][sharded_weights.WORKERS])
         parts = list(takewhile(Path.exists, (folder / worker_file(rank, model) for rank in range(workers))))
         if len(parts) < workers:

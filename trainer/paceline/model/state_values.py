@@ -7,16 +7,18 @@ The format is a safetensors file with the tensors and one JSON entry that descri
 unpickled.
 """
 
+import copy
 import json
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import astuple, dataclass
 from typing import Any
 
 import torch
 from safetensors.torch import load, save
 
-from paceline._torch.sharding import is_dtensor
+from paceline._torch.sharding import is_dtensor, is_shard
 from paceline_core.errors import CheckpointDamaged
 
 SHAPE = "value"  # The name of the JSON entry.
@@ -25,6 +27,18 @@ MAX_DEPTH = 100
 DICTS: Mapping[type, str] = {Counter: "counter", OrderedDict: "ordered"}
 # Checkpoints store indices into this sequence, so never reorder it.
 DEFAULTS: Sequence[Callable[[], Any] | None] = (None, int, float, str, bool, list, dict)
+ValuePath = tuple[Any, ...]  # The keys and indices that lead to an item.
+
+
+@dataclass(frozen=True)
+class ShardReference:
+    """A tensor whose chunks are in the workers' own files. Checkpoints store the fields in this order."""
+
+    key: str
+    shape: tuple[int, ...]
+    dtype: str
+    is_cpu: bool
+    like: tuple[int, str] | None  # The optimizer group and name of the model's tensor whose layout it follows.
 
 
 def encode(value: Any) -> bytes:
@@ -47,6 +61,46 @@ def decode(data: bytes) -> Any:
         return _read(shape, tensors)
     except Exception as error:  # safetensors raises different exceptions for different kinds of corruption.
         raise CheckpointDamaged(f"invalid saved state: {error}") from error
+
+
+def leaves(value: Any, path: ValuePath = ()) -> Iterator[tuple[ValuePath, Any]]:
+    """Yield each item of a value that is not a container, with its path."""
+    if not _is_container(value, path):
+        yield path, value
+        return
+    for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+        yield from leaves(item, (*path, key))
+
+
+def mapped(value: Any, convert: Callable[[ValuePath, Any], Any], path: ValuePath = ()) -> Any:
+    """Return a value with new containers, and with `convert` applied to each of its `leaves`."""
+    if not _is_container(value, path):
+        return convert(path, value)
+    if isinstance(value, Mapping):
+        result = copy.copy(value) if isinstance(value, dict) else {}  # This keeps the type, such as OrderedDict.
+        for key, item in value.items():
+            result[key] = mapped(item, convert, (*path, key))
+        return result
+    items = [mapped(item, convert, (*path, index)) for index, item in enumerate(value)]
+    if isinstance(value, deque):
+        return deque(items, value.maxlen)
+    return tuple(items) if isinstance(value, tuple) else items
+
+
+def has_shards(value: Any) -> bool:
+    """Return True if a value holds sharded tensors."""
+    return any(is_shard(item) for _, item in leaves(value))
+
+
+def without_shards(value: Any) -> Any:
+    """Return the part of a value that must be serializable if the workers save its sharded tensors themselves."""
+    return mapped(value, lambda _, item: None if is_shard(item) else item) if has_shards(value) else value
+
+
+def _is_container(value: Any, path: ValuePath) -> bool:
+    if len(path) > MAX_DEPTH:
+        raise TypeError(f"[{path[0]!r}]: is nested more than {MAX_DEPTH} deep")
+    return isinstance(value, Mapping | list | tuple | deque)
 
 
 class Tensors(dict[str, torch.Tensor]):
@@ -80,6 +134,8 @@ def _written(value: Any, tensors: Tensors, path: str, depth: int) -> Any:
         return value
     if isinstance(value, float):
         return value if math.isfinite(value) else {"float": str(value)}
+    if isinstance(value, ShardReference):
+        return {"shards": _written(astuple(value), tensors, path, 0)}
     if isinstance(value, torch.Tensor):
         if is_dtensor(value):
             raise TypeError(f"{path or 'the state'}: a DTensor cannot be saved here: convert it with full_tensor()")
@@ -119,6 +175,7 @@ def _read(shape: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
     readers: dict[str, Callable[[], Any]] = {
         "float": lambda: float(payload),
         "tensor": lambda: tensors[payload],
+        "shards": lambda: ShardReference(*_read(payload, tensors)),
         "array": lambda: _array(tensors[payload]),
         "number": lambda: _array(tensors[payload]).item(),
         "list": lambda: [_read(v, tensors) for v in payload],

@@ -108,8 +108,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
 
 def capture_for_checkpoint(script: ScriptState, host: ResumeHost, data: DataState | None = None) -> WorkerSnapshot:
     """Capture a snapshot with the parts that are too large to publish for a replacement."""
-    snapshot = capture(script, host, data)
-    return host.rounds.add_to(snapshot) if host.rounds else snapshot
+    return host.for_checkpoint(capture(script, host, data))
 
 
 @torch.no_grad()

@@ -79,6 +79,14 @@ class ResumeHost:
         """Return the frozen parameters and buffers, always in the same order."""
         return ()
 
+    def for_checkpoint(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Return a snapshot with the parts that only a checkpoint has, and without those that the backend writes."""
+        return self.rounds.add_to(snapshot) if self.rounds else snapshot
+
+    def load_own_parts(self, snapshot: WorkerSnapshot) -> Mapping[str, Any]:
+        """Load the optimizers' extra state, and return the complete states of the registered objects."""
+        return snapshot.objects
+
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint, or the reason why there is none."""
 

@@ -39,8 +39,8 @@ class LoadedStates:
         """Watch another optimizer. This, or a later load, raises UsageError if the script resumes by itself."""
         number = len(self._now)
         self._now.append("")
-        self._note(number, optimizer.state_dict()["state"])
-        optimizer.register_load_state_dict_pre_hook(lambda _, state: self._note(number, state["state"]))
+        self._note(number, optimizer.state_dict().get("state", {}))
+        optimizer.register_load_state_dict_pre_hook(lambda _, state: self._note(number, state.get("state", {})))
 
     def compare_with(self, began: Sequence[str] | None) -> None:
         """Compare with the digests from a snapshot. Raises UsageError if the script resumes by itself."""

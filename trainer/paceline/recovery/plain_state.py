@@ -1,14 +1,13 @@
 """Give the values that paceline.state accepts besides stateful objects a state_dict() and a load_state_dict()."""
 
-import copy
 import dataclasses
-from collections import deque
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
 import torch
 
 from paceline.data.random_state import RandomGenerator, generator_of
+from paceline.model import state_values
 from paceline_core.errors import UsageError
 
 
@@ -66,13 +65,4 @@ def adapt(name: str, value: Any) -> PlainState | GeneratorState:
 
 def _detached(value: Any) -> Any:
     """Return a value whose tensors are outside autograd's graph, because a loss within it cannot be copied."""
-    if isinstance(value, dict):
-        result = copy.copy(value)  # This keeps the type, such as OrderedDict.
-        for key, item in value.items():
-            result[key] = _detached(item)
-        return result
-    if isinstance(value, deque):
-        return deque(map(_detached, value), value.maxlen)
-    if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(map(_detached, value))
-    return value.detach() if isinstance(value, torch.Tensor) else value
+    return state_values.mapped(value, lambda _, item: item.detach() if isinstance(item, torch.Tensor) else item)

@@ -17,13 +17,12 @@ from typing import Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from paceline._torch import sharding
 from paceline._torch.exit_code import Exits
 from paceline.backends import factory
 from paceline.backends.base import Backend, TrainingBackend, WorkerContext
 from paceline.backends.native import process_counts
 from paceline.backends.native.backend import REDUCED_TWICE, NativeBackend
-from paceline.backends.sharded.setup import MIXED
+from paceline.backends.sharded import setup as sharded_setup
 from paceline.control.collectives.store_client import CallSite, StoreClient
 from paceline.control.own_process import OwnProcess, metrics_address
 from paceline.control.stalls.progress_watch import ProgressWatch
@@ -36,8 +35,14 @@ from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts, StepLoop
-from paceline.model import embeddings
-from paceline.model.description import is_sharded, local_parameters, trained_parameters, warn_of_modules_outside
+from paceline.model import embeddings, optimizer_extras
+from paceline.model.description import (
+    is_sharded,
+    local_parameters,
+    parameter_names,
+    trained_parameters,
+    warn_of_modules_outside,
+)
 from paceline.recovery.check_files import CheckPlan
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.legacy_replay import is_legacy_replay
@@ -125,7 +130,7 @@ class Training:
         self._idle_resume = Resume(self.script, ResumeHost(), self._hold)
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
-        self._models: list[torch.nn.Module] = []
+        self._models: dict[torch.nn.Module, set[str]] = {}  # With the parameter names that each one came with.
         self._optimizers: list[torch.optim.Optimizer] = []
         self._has_stepped_alone = False
         self._watch_for_steps = register_optimizer_step_post_hook(self._stepped_alone)  # Until the worker joins.
@@ -175,13 +180,15 @@ class Training:
         if not any(group["params"] for group in optimizer.param_groups):
             raise UsageError("the optimizer has no parameters to train")
         if self.trainer and self.trainer.is_sharded != is_sharded(model, trained_parameters(optimizer)):
-            raise UsageError(MIXED)
-        sharding.reshard(model)
+            raise UsageError(sharded_setup.MIXED)
+        sharded_setup.reshard(model, optimizer)
         if self.launch.spec.ring or self.launch.spec.knobs.local is not None:
             embeddings.materialize(model, optimizer)
+        elif self.launch.spec.checkpoint is not None:
+            optimizer_extras.warn_if_lost_on_servers(optimizer)
         warn_of_modules_outside(model, optimizer)
         self._gpu.check_used(model.parameters())
-        self._models.append(model)
+        self._models.setdefault(model, parameter_names(model))
         self.script.loaded.watch(optimizer)
         self._optimizers.append(optimizer)
         self._undistributed.add(model, optimizer)
@@ -261,7 +268,7 @@ class Training:
         make_source = (
             legacy_batch_source
             if is_legacy_replay(self.launch)
-            else partial(batch_source, presharded=presharded, lengths=lengths)
+            else partial(batch_source, presharded=presharded, lengths=lengths, collectives=self._collective_count)
         )
         replicas = self._data_sets.replicas
         source = make_source(loader, self._data_sets, replicas.index, replicas.workers)
@@ -352,7 +359,7 @@ class Training:
         """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         if iteration is None:
             if not self._has_read_data and self._models and self.resume.restored_steps(0):
-                framework_recipes.check_lightning_resume(self._models[0])
+                framework_recipes.check_lightning_resume(next(iter(self._models)))
             self._has_read_data = True
             self._dry_run.close()
         if self._recorder is not None:
@@ -382,6 +389,9 @@ class Training:
         if trainer is None:
             return 0
         return (trainer.rounds.steps if trainer.rounds else 0) or sum(group.number for group in trainer.groups)
+
+    def _collective_count(self) -> int | None:
+        return self.trainer.collective_count() if self.trainer else None
 
     def _position_reached(self) -> None:
         self.resume.position_reached()
@@ -453,6 +463,9 @@ class Training:
 
     def _leave(self, backend: Backend) -> None:
         try:
+            if not self.launch.spec.ring and self.launch.ordinal == 0:
+                for index, (model, names) in enumerate(self._models.items()):
+                    final_weights.save_if_restructured(self.launch, index, model, names)
             backend.leave()
         finally:
             self._write_trace()  # A device's last steps are known only now.

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.all_reduce.whole_state import WholeState
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
+from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.model.heap import keep_freed_memory
@@ -234,6 +236,19 @@ class AllReduceBackend(TrainingBackend):
         """Return the frozen parameters and buffers of all models."""
         return [tensor for number in range(len(self._groups)) for tensor in self._state.untrained(number)]
 
+    def for_checkpoint(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Add the optimizers' extra state. It is the same on all workers, so only worker 0 stores it."""
+        extras = self._checkpoints.optimizer_extras()
+        return replace(snapshot, optimizer_extras=[] if extras and self.launch.ordinal else extras)
+
+    def load_own_parts(self, snapshot: WorkerSnapshot) -> dict[str, Any]:
+        """Load the optimizers' extra state from worker 0's snapshot."""
+        extras = snapshot.optimizer_extras
+        if extras == [] and (restored := self._checkpoints.restored):
+            extras = WorkerSnapshot.decode(restored.worker_state(0)).optimizer_extras
+        self._checkpoints.load_optimizer_extras(extras or ())
+        return snapshot.objects
+
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""
         self._checkpoints.send_snapshot(checkpoint, state)
@@ -242,6 +257,7 @@ class AllReduceBackend(TrainingBackend):
         """Send a snapshot to the coordinator, or an empty one if a replacement could not use it."""
         modules = self.script.modules().values()  # A replacement gets their state from the other workers.
         is_useless = self.script.depends_on_weights(modules) or self._recovery.obstacle() is not None
+        is_useless = is_useless or self._checkpoints.has_optimizer_extras()
         supersedes = self._recovery.was_resharded()  # A replay from an older snapshot would read other data.
         self._member.control.publish_snapshot(step, len(self._groups), b"" if is_useless else state, supersedes)
 

@@ -1,7 +1,7 @@
 """A ring worker's part in checkpoints: open the one to resume from, ask when to save, and write this worker's part."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 
@@ -13,6 +13,7 @@ from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.control.client import ControlClient
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.model import state_values
+from paceline.model.optimizer_extras import OptimizerExtras
 from paceline.recovery.host import OptimizerGroup
 from paceline.recovery.resume import Resume
 from paceline_core.errors import UsageError
@@ -37,7 +38,7 @@ class WorkerCheckpoints:
     """One worker's checkpointing. `groups` grows with each call of paceline.distribute().
 
     A replacement `joins` the others instead of loading a checkpoint. `worker_is_waiting` is called when the coordinator
-    announces one. `choose_snapshot` gets this rank's snapshot in the checkpoint, and a function that reads any rank's.
+    announces one. `choose_snapshot` gets this rank's snapshot in the checkpoint, and the checkpoint.
 
     The constructor raises CheckpointDamaged, or UsageError for a checkpoint from which a ring cannot resume.
     """
@@ -53,11 +54,13 @@ class WorkerCheckpoints:
         save_checks: SaveChecks,
         joins: bool = False,
         worker_is_waiting: Callable[[], None] = lambda: None,
-        choose_snapshot: Callable[[bytes, Callable[[int], bytes]], bytes] = lambda own, _: own,
+        choose_snapshot: Callable[[bytes, Restored], bytes] = lambda own, _: own,
     ) -> None:
         self._launch = launch = context.launch
         self._clock = context.telemetry.clock
         self._loop = context.script.loop
+        self._loaded = context.script.loaded
+        self._extras: list[OptimizerExtras] = []  # Per group, if the training saves or resumes.
         self._store = store
         self._resume = resume
         self._control = control
@@ -70,7 +73,7 @@ class WorkerCheckpoints:
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
         self.restored = None if joins else self._verified()
         if self.restored:
-            resume.start(choose_snapshot(control.fetch_snapshot()[0], self.restored.worker_state))
+            resume.start(choose_snapshot(control.fetch_snapshot()[0], self.restored))
         elif joins:
             resume.start(control.fetch_snapshot()[0])
         framework = context.script.framework
@@ -97,9 +100,27 @@ class WorkerCheckpoints:
         self._resume.check_group(number)
         if self._writer is not None:
             _check_serializable(optimizer)
+        if self._writer is not None or self.restored is not None:
+            self._extras.append(OptimizerExtras(optimizer))
         if self.restored is None or self.restored.lacks(number):
             return self._resume.restored_steps(number), None
         return self.restored.version(number), self.restored
+
+    def has_optimizer_extras(self) -> bool:
+        """Return True if an optimizer has state that only a checkpoint restores."""
+        return any(each.exist() for each in self._extras)
+
+    def optimizer_extras(self) -> list[dict[str, Any]] | None:
+        """Return each optimizer's state beyond `optimizer.state`, or None if there is none."""
+        extras = [each.capture() for each in self._extras]
+        return extras if any(extras) else None
+
+    def load_optimizer_extras(self, saved: Sequence[dict[str, Any]]) -> None:
+        """Load the result of `optimizer_extras`."""
+        with self._loaded.restoring():
+            for extras, state in zip(self._extras, saved, strict=False):
+                if state:
+                    extras.load(state)
 
     def restore_again(self) -> None:
         """Undo what the script did to the model on its way to the saved data position."""

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 from torch.nn.parallel import DistributedDataParallel
 
-from paceline._torch import autograd
+from paceline._torch import autograd, sharding
 from paceline._torch import device as devices
 from paceline._torch.gloo_sockets import connections_since, sockets
 from paceline._torch.module_hooks import FirstTrainedModule
@@ -213,7 +213,7 @@ class NativeBackend(Backend):
             self.telemetry.clock.gradients_reduced()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if not self._is_measured():
+        if not self._is_measured() or (self._member is None and _only_creates_state(optimizer)):
             return
         member = self._member or self._start(self._first_module.found, trained_parameters(optimizer), NO_MODEL)
         if self._replicated is not None:
@@ -257,3 +257,11 @@ class NativeBackend(Backend):
             trained = set(map(id, trained_parameters(optimizer)))
             self._trains_model[optimizer] = not trained.isdisjoint(map(id, self._parameters))
         return self._trains_model[optimizer]
+
+
+def _only_creates_state(optimizer: torch.optim.Optimizer) -> bool:
+    """Return True for a step whose learning rates and gradients are all zero, as torch's get_state_dict() makes."""
+    if any(group.get("lr") != 0 for group in optimizer.param_groups):
+        return False
+    gradients = [each.grad for each in trained_parameters(optimizer) if each.grad is not None]
+    return bool(gradients) and not any(each.is_sparse or sharding.local(each).any() for each in gradients)

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from paceline.backends.sharded.layout import Layout, data_parallel_ranks
 from paceline.backends.sharded.optimizer import ShardedOptimizer
 from paceline.backends.sharded.state import ShardedState
 from paceline.checkpoint import weights
+from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.data.remainder import Division
 from paceline.files.patient_log import retry_on_full_disk
@@ -69,6 +71,7 @@ class ShardedBackend(TrainingBackend):
         self._groups: list[ShardedOptimizer] = []
         self.groups = self._groups
         self._models = [model]
+        self._fsdp_meshes = set(sharding.fsdp_meshes(model))
         self._syncs = True
         self._in_dry_run = False
         self._has_unreduced_gradients = False
@@ -96,7 +99,9 @@ class ShardedBackend(TrainingBackend):
             self._groups,
             self._state,
             SaveChecks(store),
-            choose_snapshot=partial(snapshots.of_data_rank, rank=launch.ordinal, data_rank=division.index),
+            choose_snapshot=partial(
+                snapshots.choose, rank=launch.ordinal, data_ranks=ranks, world_size=launch.world_size
+            ),
         )
         self._member.resume_after(self._checkpoints.step)
         self._waits = CollectiveWaits(telemetry.clock, self._member.waiting, device)
@@ -153,6 +158,10 @@ class ShardedBackend(TrainingBackend):
         finally:
             self._in_dry_run = False
 
+    def collective_count(self) -> int | None:
+        """Return the number of collectives in FSDP2's meshes, including those of a weight average or a teacher."""
+        return sum(map(sharding.collective_count, self._fsdp_meshes)) if self._fsdp_meshes else None
+
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
         self._member.reporter.report(values)
@@ -171,6 +180,7 @@ class ShardedBackend(TrainingBackend):
 
     def leave(self) -> None:
         """Finish a checkpoint in progress, write this worker's chunks of the weights, and disconnect."""
+        self._state.script_ended()
         self._checkpoints.leave()
         if self.launch.output or self.launch.weights:
             for index, model in enumerate(self._models):
@@ -204,6 +214,17 @@ class ShardedBackend(TrainingBackend):
         self._checkpoints.step_ended(self._groups.index(group))
 
     # ResumeHost.
+
+    def for_checkpoint(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Add the optimizers' extra state, and keep all sharded tensors for this worker's own files."""
+        return self._state.set_shards_aside(replace(snapshot, optimizer_extras=self._checkpoints.optimizer_extras()))
+
+    def load_own_parts(self, snapshot: WorkerSnapshot) -> dict[str, Any]:
+        """Read the snapshot's sharded tensors, and load the optimizers' extra state."""
+        if restored := self._checkpoints.restored:
+            snapshot = self._state.with_shards(restored, snapshot, self.script.objects)
+        self._checkpoints.load_optimizer_extras(snapshot.optimizer_extras or ())
+        return snapshot.objects
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Write this worker's part of the checkpoint, and send its snapshot to the coordinator."""

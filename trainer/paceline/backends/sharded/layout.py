@@ -1,7 +1,7 @@
 """The layout of a sharded model: which workers share their batches, and which chunk of a tensor each one holds."""
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -13,6 +13,13 @@ PART_OF_THE_WORKERS = (
     "the model is sharded over {size} of the {workers} workers, so nothing averages its gradients with the others; "
     "apply fully_shard over the remaining mesh dimension. Run a pipeline without paceline.distribute()"
 )
+
+
+class Held(NamedTuple):
+    """A tensor of the training. `number` decides which replica saves it, and is None if each worker has its own."""
+
+    tensor: torch.Tensor
+    number: int | None
 
 
 @dataclass(frozen=True)
@@ -52,26 +59,26 @@ class Layout:
         self._rank = rank
         self._world_size = world_size
         self._save_plan = compat.required(SAVE_PLAN, sharding.FEATURE)
-        self._chunks: dict[Any, Chunk] = {}
+        self._chunks: dict[sharding.TensorLayout, Any] = {}
+        self._ranks: dict[Any, torch.Tensor] = {}  # Those of each mesh, in its shape.
 
     def chunk(self, tensor: Any, number: int) -> Chunk:
         """Return this worker's chunk of a tensor. Its `number` spreads the ownership evenly over the replicas."""
         chosen = number % self._world_size
         if not sharding.is_dtensor(tensor):
             return Chunk((0,) * tensor.dim(), tuple(tensor.shape), is_owner=chosen == self._rank)
-        key = id(tensor.device_mesh), tuple(tensor.placements), tensor.shape, chosen
-        if key not in self._chunks:
+        layout = sharding.layout_of(tensor)
+        if layout not in self._chunks:
             (item,) = self._save_plan({"": tensor}, False).items
-            planned = item.tensor_data.chunk
-            self._chunks[key] = Chunk(tuple(planned.offsets), tuple(planned.sizes), _is_in_copy_of(tensor, chosen))
-        return self._chunks[key]
+            self._chunks[layout] = item.tensor_data.chunk
+            self._ranks[layout.mesh] = layout.mesh.mesh
+        planned = self._chunks[layout]
+        return Chunk(tuple(planned.offsets), tuple(planned.sizes), self._is_in_copy_of(layout, chosen))
 
-
-def _is_in_copy_of(tensor: Any, rank: int) -> bool:
-    """Return True if this worker's chunk and that of `rank` belong to the same copy of a DTensor."""
-    mesh = tensor.device_mesh
-    found = (mesh.mesh == rank).nonzero().tolist()
-    if not found:
-        return False
-    coordinates = zip(tensor.placements, mesh.get_coordinate(), found[0], strict=True)
-    return all(own == other for placement, own, other in coordinates if placement.is_replicate())
+    def _is_in_copy_of(self, layout: sharding.TensorLayout, rank: int) -> bool:
+        """Return True if this worker's chunk and that of `rank` belong to the same copy of a DTensor."""
+        found = (self._ranks[layout.mesh] == rank).nonzero().tolist()
+        if not found:
+            return False
+        coordinates = zip(layout.placements, layout.mesh.get_coordinate(), found[0], strict=True)
+        return all(own == other for placement, own, other in coordinates if placement.is_replicate())

@@ -13,7 +13,7 @@ from paceline._torch import sharding
 from paceline._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline._torch.tensors import multiply_each, norm_each, uncompiled
 from paceline.backends.sharded.layout import Layout
-from paceline.model.description import trained_parameters
+from paceline.model.description import parameter_names, trained_parameters
 from paceline.model.finite_gradients import DOTTED, HALVES
 from paceline.model.signature import Signature, TensorInfo
 from paceline_core.errors import UsageError
@@ -62,6 +62,7 @@ class ShardedOptimizer:
         named = dict(uncompiled(model).named_parameters())
         self.frozen = {sharding.own_name(info.name): named[info.name] for info in signature.frozen}
         self.chunks = [layout.chunk(parameter, index) for index, parameter in enumerate(self.parameters)]
+        self.names = parameter_names(model)
         self._buffer_names = [info.name for info in signature.buffers]
         self._max_norm = gradients.max_norm
         self._checks_gradients = gradients.on_non_finite.checks_gradients

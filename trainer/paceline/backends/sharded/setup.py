@@ -34,6 +34,10 @@ STALE_OPTIMIZER = (
     "the optimizer has none of the model's parameters, because sharding has replaced them; create the optimizer after "
     "fully_shard and parallelize_module"
 )
+GATHERED = (
+    "the optimizer has the temporary whole parameters that FSDP2 leaves in the model after a forward pass; create the "
+    "optimizer before that forward pass, or call model.reshard() before you create it"
+)
 ENCODES_ITSELF = (
     "spec.gradients.encoding does not apply to a sharded model, whose gradients torch sends; remove it, and set "
     "reduce_dtype in fully_shard's MixedPrecisionPolicy"
@@ -50,6 +54,13 @@ def check_spec(launch: Launch) -> None:
         raise UsageError(ENCODES_ITSELF)
     if launch.spec.knobs.minimum is not None and launch.ordinal == 0:
         script_warnings.warn(NO_MINIMUM)
+
+
+def reshard(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Put the sharded parameters back into a model. Raises UsageError if the optimizer has the whole ones."""
+    sharding.reshard(model)
+    if sharding.fsdp_modules(model) and any(map(sharding.is_freed, trained_parameters(optimizer))):
+        raise UsageError(GATHERED)
 
 
 def check_model(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:

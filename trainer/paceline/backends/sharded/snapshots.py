@@ -3,9 +3,22 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.snapshot import WorkerSnapshot
 
 NOBODY = -1  # A worker that resumes from a snapshot of this rank gets other random numbers.
+
+
+def choose(fetched: bytes, restored: Restored, rank: int, data_ranks: list[int], world_size: int) -> bytes:
+    """Return this worker's snapshot. In another mesh, it lacks the digests of the first run's optimizer shards."""
+    chosen = of_data_rank(fetched, restored.worker_state, rank, data_ranks.index(rank))
+    if not chosen:
+        return chosen
+    snapshot = WorkerSnapshot.decode(chosen)
+    is_same_mesh = (snapshot.data_ranks, restored.manifest.workers) == (data_ranks, world_size)
+    if is_same_mesh or not any(snapshot.initial_state_digests or ()):
+        return chosen
+    return replace(snapshot, initial_state_digests=None).encode()
 
 
 def of_data_rank(fetched: bytes, state_of: Callable[[int], bytes], rank: int, data_rank: int) -> bytes:

@@ -1,27 +1,30 @@
 """Save and restore a sharded model. Each worker copies, writes and reads only chunks, and none waits for another."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
 from paceline._torch import sharding
-from paceline.backends.sharded.layout import Chunk, Layout
+from paceline.backends.sharded.layout import Chunk, Held, Layout
+from paceline.backends.sharded.objects import ModelTensors, has_references
 from paceline.backends.sharded.optimizer import ShardedOptimizer
 from paceline.checkpoint import part_writer
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
+from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.data.loop_inference import LoopTracker
+from paceline.model import state_values
+from paceline.model.description import parameter_names
+from paceline.model.optimizer_extras import inner_optimizers
 from paceline.model.optimizer_state import is_kept_on_cpu
 from paceline.model.weight_checksum import checksums
+from paceline.recovery.script_state import Stateful
+from paceline_core.errors import UsageError
 
-
-class Held(NamedTuple):
-    """A tensor of the training. `number` decides which replica saves it, and is None if each worker has its own."""
-
-    tensor: torch.Tensor
-    number: int | None
+REMOVED = "the script removed {name} from the model before its last step was saved; loop with paceline.steps()"
 
 
 class ShardedState:
@@ -35,12 +38,18 @@ class ShardedState:
         self._layout = layout
         self._rank = rank
         self._loop = loop
+        self._has_ended = False
         self._buffers: list[dict[str, torch.Tensor]] = []  # Per group, copies from the end of the checkpoint's step.
+        self._aside: dict[str, Held] = {}  # The tensors that the newest snapshot refers to, until they are copied.
         self._loaded: dict[int, list[int]] = {}  # The checksums of each group that was loaded from a checkpoint.
 
     def checkpoint_due(self) -> None:
         """Copy the buffers, because the snapshot may be captured only after the next forward pass."""
         self._buffers = [{name: each.clone() for name, each in group.buffers().items()} for group in self._groups]
+
+    def script_ended(self) -> None:
+        """Record that a checkpoint which is still due would include what the script did after its loop."""
+        self._has_ended = True
 
     def plan(self, group: ShardedOptimizer) -> None:
         """Work out this worker's chunks of a new group, while the process groups exist."""
@@ -51,15 +60,54 @@ class ShardedState:
         """Copy this worker's chunks of each group, or return why that failed."""
         buffers = self._buffers if self._loop.has_gradients else [{} for _ in self._groups]
         self._buffers = []
-        return [part_writer.attempt(partial(self._part, number, each)) for number, each in enumerate(buffers)]
+        parts = [part_writer.attempt(partial(self._part, number, each)) for number, each in enumerate(buffers)]
+        self._aside = {}
+        return parts
+
+    def set_shards_aside(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
+        """Return a snapshot without its sharded tensors, which the next `take_parts` copies."""
+        self._aside = {}
+        set_aside = partial(self._patterns().set_aside, held=self._aside)
+        objects = {name: set_aside(name, state) for name, state in snapshot.objects.items()}
+        extras = set_aside("distributed optimizers", snapshot.optimizer_extras)
+        return replace(snapshot, objects=objects, optimizer_extras=extras)
+
+    def with_shards(
+        self, restored: Restored, snapshot: WorkerSnapshot, registered: Mapping[str, Stateful]
+    ) -> WorkerSnapshot:
+        """Undo `set_shards_aside` in the current mesh. A module is filled in place. Raises CheckpointDamaged."""
+        held: dict[str, Held] = {}
+        allocate = partial(self._patterns().allocate, held=held)
+        objects = {
+            name: allocate(snapshot.objects[name], target.state_dict(), in_place=isinstance(target, torch.nn.Module))
+            for name, target in registered.items()
+            if has_references(snapshot.objects.get(name))
+        }
+        extras = allocate((snapshot.optimizer_extras or [])[: len(self._groups)], None, in_place=False)
+        if held:
+            targets = {key: self._target(each) for key, each in held.items()}
+            ShardReader(restored, 0, self._rank).fill("objects", targets)
+        return replace(snapshot, objects=snapshot.objects | objects, optimizer_extras=extras)
 
     def weights(self, model: torch.nn.Module) -> tuple[Chunks, set[str]]:
-        """Return this worker's chunks of a model, without copying those on the CPU, and the keys of trained ones."""
+        """Return this worker's chunks of a model's state dict, without copying those on the CPU, and the trained keys.
+
+        They include the parameters outside the model that its optimizers train.
+        """
         groups = [group for group in self._groups if group.model is model]
-        held = {name: each for group in groups for name, each in self.model_tensors(group).items()}
-        names = {name: each for group in groups for name, each in _state_dict_names(group).items()}
-        trained = {info.name for group in groups for info in group.signature.parameters}
-        return self._chunks(held, names, lambda tensor: tensor.cpu().contiguous()), trained
+        trained = {
+            info.name: parameter
+            for group in groups
+            for info, parameter in zip(group.signature.parameters, group.parameters, strict=True)
+        }
+        tensors = {name: each for name, each in trained.items() if name not in groups[0].names}
+        tensors |= _state_dict(groups[0])
+        parameters = parameter_names(model) | trained.keys()
+        held = {
+            name: Held(each, number if name in parameters else _own_unless_sharded(each, 0))
+            for number, (name, each) in enumerate(tensors.items())
+        }
+        return self._chunks(held, {name: (name,) for name in held}, lambda each: each.cpu().contiguous()), set(trained)
 
     def restore(self, restored: Restored, number: int) -> None:
         """Load a group from a checkpoint of any layout. Raises ModelMismatch or CheckpointDamaged."""
@@ -93,8 +141,22 @@ class ShardedState:
         held |= {name: Held(each, n) for n, (name, each) in enumerate(group.frozen.items()) if id(each) not in trained}
         return held | {name: Held(each, _own_unless_sharded(each, 0)) for name, each in group.buffers().items()}
 
+    def _patterns(self) -> ModelTensors:
+        tensors: dict[tuple[int, str], torch.Tensor] = {}
+        parameter_of: dict[int, torch.Tensor] = {}
+        for number, group in enumerate(self._groups):
+            named = dict(zip((info.name for info in group.signature.parameters), group.parameters, strict=True))
+            named |= group.frozen | {sharding.own_name(name): each for name, each in group.model.named_buffers()}
+            named |= {alias: named[name] for alias, name in group.signature.aliases.items() if name in named}
+            tensors |= {(number, name): each for name, each in named.items()}
+            for optimizer in (group.optimizer, *inner_optimizers(group.optimizer)):
+                parameter_of |= {id(value): path[0] for path, value in state_values.leaves(optimizer.state)}
+        return ModelTensors(tensors, parameter_of)
+
     def _part(self, number: int, buffers: dict[str, torch.Tensor]) -> ShardPart:
         group = self._groups[number]
+        if self._has_ended and (removed := group.names - parameter_names(group.model)):
+            raise UsageError(REMOVED.format(name=min(removed)))
         tensors = {name: Held(buffers.get(name, each), n) for name, (each, n) in self.model_tensors(group).items()}
         return ShardPart(
             step=sum(each.number for each in self._groups),
@@ -106,6 +168,7 @@ class ShardedState:
             values={key: value for key, _, value in _state(group) if not isinstance(value, torch.Tensor)},
             trained=tuple(info.name for info in group.signature.parameters),
             signature=group.signature.to_json() if self._rank == 0 else None,
+            objects=self._chunks(self._aside, {}, part_writer.copy) if self._aside and number == 0 else None,
         )
 
     def _chunks(
@@ -129,6 +192,19 @@ class ShardedState:
 
     def _target(self, held: Held) -> Target:
         return Target(sharding.local(held.tensor), self._chunk(held).offsets)
+
+
+def _state_dict(group: ShardedOptimizer) -> dict[str, torch.Tensor]:
+    """Return the tensors that a model holds now, by their names without wrappers."""
+    model = group.model
+    gathered = {}
+    if parameter_names(model) != group.names:
+        # An adapter may have been merged into parameters that FSDP2 had left gathered, which state_dict() discards.
+        known = set(map(id, (*group.parameters, *group.frozen.values())))
+        named = model.named_parameters(remove_duplicate=False)
+        gathered = {sharding.own_name(name): each.detach().clone() for name, each in named if id(each) not in known}
+    state = {sharding.own_name(name): each for name, each in model.state_dict().items()}
+    return {name: gathered.get(name, each) for name, each in state.items() if isinstance(each, torch.Tensor)}
 
 
 def _checksums(held: dict[str, Held]) -> list[int]:

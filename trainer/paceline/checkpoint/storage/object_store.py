@@ -31,6 +31,7 @@ REQUEST_SECONDS = 60.0  # Timeout of one request, which carries at most one chun
 LIBRARY_SECONDS = 10.0  # How long the library retries a request itself before it reports the error.
 TICK_SECONDS = 0.2
 PIECE = 8 << 20  # Bytes per request.
+LEAST_PIECE = 5 << 20  # The smallest part that S3 accepts.
 CONCURRENT_PIECES = 4  # Chunks in memory during an upload or download.
 MAX_PIECES = 9_000  # Per file. S3 allows 10,000.
 ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT")
@@ -67,7 +68,7 @@ class ObjectStore:
         if size <= PIECE:
             self._do(key, lambda: obstore.put(self._store, key, b"".join(pieces()), use_multipart=False))
             return
-        piece = max(PIECE, -(-size // MAX_PIECES))
+        piece = max(LEAST_PIECE, -(-size // MAX_PIECES))
         self._do(
             key,
             lambda: obstore.put(self._store, key, iter(pieces()), chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
@@ -106,11 +107,12 @@ class ObjectStore:
         except FileNotFoundError:
             return None
 
-    def pieces(self, key: str, size: int) -> Iterator[bytes]:
+    def pieces(self, key: str, size: int, piece: int | None = None) -> Iterator[bytes]:
         """Yield an object's bytes in chunks, prefetching the next ones. Raises FileNotFoundError if it is gone."""
         pending: deque[Future[bytes]] = deque()
-        for start in range(0, size, PIECE):
-            pending.append(_submit(partial(self._piece, key, start, min(start + PIECE, size))))
+        piece = piece or PIECE
+        for start in range(0, size, piece):
+            pending.append(_submit(partial(self._piece, key, start, min(start + piece, size))))
             if len(pending) == CONCURRENT_PIECES:
                 yield _wait_for_result(pending.popleft())
         while pending:
