@@ -86,7 +86,7 @@ def _pass(pod: Path, stored: Path, step: int) -> float:
     (pod / results_policy.CHECKPOINT_NOTE).write_text(str(step))
     began = time.monotonic()
     while f'"step-{step}"'.encode() not in (index := (stored / "worker-0.json").read_bytes()):
-        time.sleep(0.5)
+        time.sleep(2)
     seconds = time.monotonic() - began
     assert len(json.loads(index)["files"]) == FILES + 1 + step
     return seconds

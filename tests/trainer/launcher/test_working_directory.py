@@ -51,7 +51,8 @@ def check_files_survive_a_replacement_and_a_resume(pods, stored, uploads):
     assert contents(pods.download().folder) == files
 
 
-def test_files_survive_in_a_folder(pods, tmp_path, uploads):
+def test_files_survive_in_a_folder(pods, tmp_path, uploads, monkeypatch):
+    monkeypatch.setattr(result_files, "PIECE_FILES", 2)
     check_files_survive_a_replacement_and_a_resume(pods, tmp_path / "storage", uploads)
 
 

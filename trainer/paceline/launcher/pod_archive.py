@@ -26,7 +26,7 @@ class Superseded(PacelineError):
 
 
 class PodArchive:
-    """The stored results of one pod in one attempt. Call `open`, then change `files` and `weights`, and `commit`.
+    """The stored results of one pod in one attempt. After `open` and `begin`, change its dicts and `commit`.
 
     Nothing that the stored index lists is changed or removed before the next commit, so a pod may die at any time.
     Methods raise OSError or a PacelineError.
@@ -65,8 +65,12 @@ class PodArchive:
                 if is_restored and (file.name not in merged or _rank(file) > _rank(merged[file.name][1])):
                     merged[file.name] = pod, file
         self._give_way(merged)
-        self._paths = set(self._store.walk(self._folder))
         return (earlier[-1] if earlier else self._uid).replace("-", ""), {} if self.index.starts_clean else merged
+
+    def begin(self) -> None:
+        """Record that the script starts, and remove what a predecessor had uploaded but not listed."""
+        self._paths = set(self._store.walk(self._folder))
+        self.commit(State.RUNNING)
 
     def pieces(self, pod: str, file: ResultFile) -> Iterator[bytes]:
         """Yield a file of any pod. Raises FileNotFoundError if it is missing or has another size."""
@@ -96,7 +100,8 @@ class PodArchive:
         others = tuple(file for file in self.files.values() if not file.has_contents)
         is_settled = state is State.SUCCEEDED and not any(file.stored_as or file.uid for file in files)
         self.index = replace(self.index, format=1 if is_settled else 2, state=state, time=int(time.time()))
-        self._store.write(f"{self._folder}.json", result_files.encode(replace(self.index, files=files, others=others)))
+        pieces = partial(result_files.index_pieces, replace(self.index, files=files, others=others))
+        self._store.put(f"{self._folder}.json", pieces, sum(map(len, pieces())))
         unlisted = self._paths.difference(file.own_path for file in files if not file.uid)
         self._store.remove([f"{self._folder}/{path}" for path in unlisted])
         self._paths -= unlisted

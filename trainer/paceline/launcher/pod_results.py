@@ -135,8 +135,8 @@ class StoredResults(PodResults):
             if archive.index.has_gap:
                 warn(f"an earlier pod of {launch.name} ended before it had stored its last changes, if it had any")
             self._sync.restore(archive, merged)
-        del merged  # It is as large as the index that is written next.
-        archive.commit(State.RUNNING)
+        del merged  # It is as large as the listing that is read next.
+        archive.begin()
         if self._directory is not None:
             self._open_files = OpenFiles(self._directory.path)
             self._background = BackgroundSync(launch, self._open_files, self.store_changes, self._is_terminating)

@@ -32,6 +32,7 @@ UID = re.compile(r"[0-9a-f-]{1,64}")
 POD = re.compile(r"(worker|ps)-\d+")
 SHA256 = re.compile(r"[0-9a-f]{64}")
 CHANGED = "was changed or deleted after the training saved it"
+PIECE_FILES = 1000
 CLIENT_SECONDS = 10.0  # How long to retry a store, while the user waits.
 Kind = Literal["files", "weights", "link", "deleted"]
 Uid = Annotated[str, Meta(pattern=rf"^{UID.pattern}\Z")]
@@ -127,6 +128,15 @@ class Results(Struct, frozen=True):
 def encode(value: Struct) -> bytes:
     """Return an index or another record as JSON."""
     return msgspec.json.encode(value)
+
+
+def index_pieces(index: Index) -> Iterator[bytes]:
+    """Yield an index as JSON, without holding all of its text."""
+    before, opening, after = encode(replace(index, files=())).partition(b'"files":[')
+    yield before + opening
+    for start in range(0, len(index.files), PIECE_FILES):
+        yield (b"," if start else b"") + msgspec.json.encode(index.files[start : start + PIECE_FILES])[1:-1]
+    yield after
 
 
 def decode(data: bytes, kind: type[T], where: str) -> T:

@@ -45,7 +45,7 @@ class ResultStore(Protocol):
 
     def write(self, path: str, data: bytes) -> None:
         """Write a record."""
-        self.put(path, lambda: (data[start : start + PIECE] for start in range(0, len(data), PIECE)), len(data))
+        self.put(path, lambda: [data], len(data))
 
 
 def of(url: str, timeout: float | None = None) -> ResultStore:
@@ -127,7 +127,7 @@ class _Bucket(ResultStore):
     def pieces(self, path: str, size: int) -> Iterator[bytes]:
         if self._store.size(self._prefix + path) != size:
             raise FileNotFoundError(path)
-        yield from self._store.pieces(self._prefix + path, size)
+        yield from self._store.pieces(self._prefix + path, size, 4 * PIECE)
 
     def put(self, path: str, pieces: Pieces, size: int) -> None:
         self._store.stream(self._prefix + path, pieces, size)

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
+M_MMAP_THRESHOLD = -3  # malloc.h
 # These are the exit codes that a shell uses.
 NOT_FOUND = 127
 NOT_RUNNABLE = 126
@@ -109,6 +110,7 @@ class Supervisor:
     def run(self) -> int:
         """Run attempts until the pod's last one has ended, and return the exit code."""
         _adopt_orphans()
+        _return_freed_buffers()
         for number in FORWARDED:
             signal.signal(number, self._forward)
         ended = self._run_attempt()
@@ -283,6 +285,12 @@ def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | N
     from paceline.launcher import pod_report
 
     return pod_report.of_pod(environment, output)
+
+
+def _return_freed_buffers() -> None:
+    """Keep glibc from holding on to the buffers of transfers in each thread, at the cost of the pod's memory limit."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 << 10)
 
 
 def _adopt_orphans() -> None:
