@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import ParamsT
 
-from paceline.model.row_updates import ROW_OPTIMIZERS, ROW_WISE
+from paceline.model.row_updates import ROW_OPTIMIZERS, ROW_WISE, wide
 
 __all__ = ["RowWiseAdagrad"]
 
@@ -14,7 +14,8 @@ __all__ = ["RowWiseAdagrad"]
 class RowWiseAdagrad(torch.optim.Optimizer):
     """Adagrad with one accumulator for each row, which adds up the mean square of the row's gradients.
 
-    Its state is a table's size divided by the table's width, where Adagrad's is as large as the table.
+    Its state is a table's size divided by the table's width, where Adagrad's is as large as the table. It is float32
+    for a half-precision table too.
 
     Args:
         params: The weights of embeddings with `sparse=True`, or groups of them.
@@ -43,6 +44,16 @@ class RowWiseAdagrad(torch.optim.Optimizer):
                     self._update(weight, weight.grad, group)
         return loss
 
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state without rounding it to the weights' dtype, as torch would."""
+        keys = (key for group in state_dict["param_groups"] for key in group["params"])
+        weights = dict(zip(keys, (weight for group in self.param_groups for weight in group["params"]), strict=False))
+        sums = {key: state["sum"] for key, state in state_dict["state"].items() if key in weights and "sum" in state}
+        rounded = {key: {"sum": values.to(weights[key].dtype)} for key, values in sums.items()}
+        super().load_state_dict(state_dict | {"state": rounded})  # torch warns about any other dtype.
+        for key, values in sums.items():
+            self.state[weights[key]]["sum"] = values.to(weights[key].device, wide(weights[key].dtype))
+
     @torch.no_grad()
     def _update(self, weight: torch.Tensor, gradient: torch.Tensor, group: dict[str, Any]) -> None:
         if not gradient.is_sparse or gradient.dim() != 2:
@@ -52,8 +63,9 @@ class RowWiseAdagrad(torch.optim.Optimizer):
         state = self.state[weight]
         if "sum" not in state:
             state["sum"] = weight.new_zeros(len(weight), 1)
+        state["sum"] = state["sum"].to(wide(weight.dtype))  # A checkpoint may hold it in half precision, too.
         gradient = gradient.coalesce()
         ids = gradient.indices()[0]
         sums = state["sum"][ids]
-        weight[ids] -= ROW_OPTIMIZERS[ROW_WISE].direction(group, gradient.values(), [sums]) * group["lr"]
+        weight[ids] -= ROW_OPTIMIZERS[ROW_WISE].direction(group, gradient.values().to(sums), [sums]) * group["lr"]
         state["sum"][ids] = sums

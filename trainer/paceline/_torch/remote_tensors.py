@@ -23,6 +23,7 @@ class RemoteTable(Protocol):
     """The operations to which a `RemoteWeight` is redirected. `weight` is the tensor that the script has used."""
 
     name: str
+    has_values: bool  # It was not created on the meta device, so a worker may hold all of it.
     gradient: torch.Tensor | None
 
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
@@ -34,19 +35,19 @@ class RemoteTable(Protocol):
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
         """Replace `weight[index]`."""
 
-    def detached(self) -> torch.Tensor:
-        """Replace `weight.detach()`."""
+    def whole(self, writes: bool = False) -> torch.Tensor:
+        """Return the tensor that holds all rows until the next step, or raise UsageError."""
 
-    def whole(self, needs_gradient: bool = False) -> torch.Tensor:
-        """Return a copy of all rows, or raise UsageError."""
+    def assign(self, values: torch.Tensor) -> None:
+        """Replace the result of `whole`."""
 
     def saved(self) -> torch.Tensor:
         """Return the tensor that takes the weight's place in a pickle or a deep copy."""
 
-    def watched(self, copy: torch.Tensor) -> torch.Tensor:
-        """Return a copy that the script takes for a view, and raise UsageError later if it writes to it."""
+    def watch(self, view: torch.Tensor) -> None:
+        """Notice writes through a view of the result of `whole`."""
 
-    def refuse_change(self) -> None:
+    def refuse_replacement(self) -> None:
         """Raise UsageError."""
 
     def refuse_autograd(self) -> None:
@@ -57,6 +58,8 @@ class RemoteWeight(torch.Tensor):
     """A table's weight, with its shape, dtype and device. Its gradient is a sparse tensor on the CPU."""
 
     table: RemoteTable
+    # Shared with the results of `.data`. An assignment to `.data` leaves the old values here, which those must keep.
+    _replaced: list[torch.Tensor]
 
     @staticmethod
     def __new__(cls: Any, table: RemoteTable, like: torch.Tensor, device: torch.device, is_parameter: bool) -> Any:
@@ -66,6 +69,7 @@ class RemoteWeight(torch.Tensor):
             cls, like.shape, dtype=like.dtype, device=device, requires_grad=requires_grad
         )
         weight.table = table
+        weight._replaced = []
         weight._is_param = is_parameter  # This decides isinstance(weight, torch.nn.Parameter).
         return weight
 
@@ -82,23 +86,25 @@ class RemoteWeight(torch.Tensor):
                 return args[1].table.embedding_bag(*args, **kwargs)
             if func in NEED_AUTOGRAD:
                 tree_map_only(cls, lambda weight: weight.table.refuse_autograd(), (args, kwargs))
+            if func is torch.Tensor.to and type(args[0]) is cls and _stays(*args, **kwargs or {}):
+                return args[0]
             result = func(*args, **kwargs or {})
-            base = result._base if type(result) is torch.Tensor else None
-            return base.table.watched(result) if isinstance(base, cls) else result
+            for each in result if isinstance(result, tuple) else (result,):
+                if type(each) is torch.Tensor and isinstance(each._base, cls):
+                    each._base.table.watch(each)
+            return result
 
     @classmethod
     @_disable_dynamo
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         kwargs = kwargs or {}
+        if torch.Tag.inplace_view in func.tags and type(args[0]) is cls:
+            args[0].table.refuse_replacement()
         for position, declared in enumerate(func._schema.arguments):
             if declared.alias_info is not None and declared.alias_info.is_write:
                 written = args[position] if position < len(args) else kwargs.get(declared.name)
-                tree_map_only(cls, lambda weight: weight.table.refuse_change(), written)
-
-        def whole(weight: RemoteWeight) -> torch.Tensor:
-            return weight.table.whole(needs_gradient=weight.requires_grad and torch.is_grad_enabled())
-
-        args, kwargs = tree_map_only(cls, whole, (args, kwargs))
+                tree_map_only(cls, lambda weight: weight._whole(writes=True), written)
+        args, kwargs = tree_map_only(cls, cls._whole, (args, kwargs))
         return func(*args, **kwargs)
 
     @property
@@ -113,30 +119,55 @@ class RemoteWeight(torch.Tensor):
     @property
     def data(self) -> torch.Tensor:
         """Return the table without its gradient."""
-        return RemoteWeight(self.table, self, self.device, is_parameter=False)
+        alias = RemoteWeight(self.table, self, self.device, is_parameter=False)
+        alias._replaced = self._replaced
+        return alias
 
     @data.setter
     def data(self, value: torch.Tensor) -> None:
-        if value is not self:  # Module.to() assigns a parameter to itself if it is on that device.
-            self.table.refuse_change()
+        if value is self:  # Module.to() assigns a parameter to itself if it is on that device.
+            return
+        if value.shape != self.shape or not isinstance(self, torch.nn.Parameter):
+            self.table.refuse_replacement()
+        self._replaced.append(self._whole(writes=True))
+        self._replaced = []
+        self.table.assign(value.detach())
+        moved = RemoteWeight(self.table, value, value.device, is_parameter=False)
+        with torch._C.DisableTorchFunctionSubclass():
+            torch.Tensor.data.__set__(self, moved)  # type: ignore[attr-defined]
 
     def detach(self) -> torch.Tensor:
-        """Return the table for a state dict."""
-        return self.table.detached()
+        """Return all rows, or a reference to a table that no worker may hold."""
+        return self._whole().detach() if self.table.has_values else self.data
 
     def numpy(self, *, force: bool = False) -> Any:
         """Return a copy of all rows."""
-        return self.table.whole().numpy(force=force)
+        return self._whole().numpy(force=force).copy()
 
     def tolist(self) -> Any:
         """Return all rows."""
-        return self.table.whole().tolist()
+        return self._whole().tolist()
+
+    # safetensors reads a tensor's memory without an operator.
+
+    def data_ptr(self) -> int:
+        """Return the address of all rows."""
+        return self._whole().data_ptr() if self.table.has_values else super().data_ptr()
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Return the memory of all rows."""
+        return self._whole().untyped_storage() if self.table.has_values else super().untyped_storage()
+
+    def storage(self) -> Any:
+        """Return the memory of all rows, or raise UsageError. safetensors tries this last."""
+        return self._whole().storage()
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        return self.table.select(self, index)
+        return self._whole()[index] if self._replaced else self.table.select(self, index)
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        self.table.refuse_change()
+        with torch.no_grad():
+            self._whole(writes=True)[index] = value
 
     def __repr__(self) -> str:  # type: ignore[override]
         return f"<{self.table.name}, {list(self.shape)} {self.dtype}, on the parameter servers>"
@@ -147,8 +178,11 @@ class RemoteWeight(torch.Tensor):
     def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
         return self._saved()
 
+    def _whole(self, writes: bool = False) -> torch.Tensor:
+        return self._replaced[0] if self._replaced else self.table.whole(writes)
+
     def _saved(self) -> torch.Tensor:
-        values = self.table.saved()
+        values = self._whole().clone() if self._replaced else self.table.saved()
         return torch.nn.Parameter(values, self.requires_grad) if isinstance(self, torch.nn.Parameter) else values
 
 
@@ -225,12 +259,32 @@ def is_remote(tensor: torch.Tensor) -> bool:
 
 def has_hooks(tensor: torch.Tensor) -> bool:
     """Return True if the script has registered a hook for a tensor's gradient."""
-    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+    return not is_remote(tensor) and bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+
+
+def refuse_dense_gradient(weight: torch.Tensor, message: str) -> None:
+    """Make a backward pass raise UsageError if it reaches a `RemoteWeight` other than through a lookup."""
+
+    def check(gradient: torch.Tensor | None) -> None:
+        if gradient is not None:
+            raise UsageError(message)
+
+    with torch._C.DisableTorchFunctionSubclass():
+        requires_grad = weight.requires_grad  # A frozen tensor takes no hook, but the script may unfreeze it.
+        weight.requires_grad_(True).register_hook(check)
+        weight.requires_grad_(requires_grad)
 
 
 def sparse_parts(gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the row numbers and the rows of a sparse gradient, without summing duplicates."""
     return gradient._indices()[0], gradient._values()
+
+
+def _stays(weight: torch.Tensor, *args: Any, **kwargs: Any) -> bool:
+    """Return True if `weight.to()` need not copy. torch would for another name of the same device, such as cpu:0."""
+    flags = [each for each in args if isinstance(each, bool)]  # These are non_blocking and copy.
+    probe = torch.empty(0, 0, dtype=weight.dtype, device=weight.device).to(*args, **kwargs)
+    return (probe.dtype, probe.device) == (weight.dtype, weight.device) and not kwargs.get("copy", any(flags[1:]))
 
 
 def _resolved(value: Any) -> Any:

@@ -44,6 +44,7 @@ CONNECTIONS = {
                     FrameKind.ASK_STATE,
                     FrameKind.PULL,
                     FrameKind.ROWS,
+                    FrameKind.CHANGED_ROWS,
                 }
             ),
             most=2 * MAX_OPTIMIZER_GROUPS,

@@ -80,6 +80,7 @@ class FrameKind(IntEnum):
     AGAIN = 30
     PULL = 31  # worker -> server, bytes: ids in embedding tables, to be read as of `version`. Reply: ROWS
     ROWS = 32  # both directions, bytes: rows of embedding tables, or their gradients; worker 0's initial rows in step 0
+    CHANGED_ROWS = 33  # worker -> server, bytes: piece number `bucket` of the rows that the script has changed
 
 
 # These marks plus the strings count each JSON element at least once, and memory-hungry elements more than once.
@@ -113,6 +114,7 @@ BULK = {
     FrameKind.STATE,
     FrameKind.PULL,
     FrameKind.ROWS,
+    FrameKind.CHANGED_ROWS,
 }
 
 

@@ -38,6 +38,7 @@ class PushEnd(Message, frozen=True):
     not_finite: int | None = None  # The first with a non-finite gradient. Tables are numbered after the parameters.
     changed: tuple[int, ...] = ()  # The parameters that the script may have changed since the last reply.
     certain: tuple[int, ...] = ()  # Those that it has certainly changed.
+    changed_tables: tuple[int, ...] = ()  # The tables that it has changed. Only the lowest worker sends their rows.
     has_state: bool = msgspec.field(default=False, name="state")  # The script has loaded an optimizer state.
     touched: tuple[int, ...] = ()  # The untrained tensors that changed on a worker other than the lowest.
     late: bool = False  # The gradient was not sent, because it could only be rejected.

@@ -4,6 +4,8 @@
     ROWS to a server     the number of ids in each bank | 1 for each table with a gradient, else 0 | the ids | the rows
     ROWS to a worker     the server's seconds, as a float64 | the rows
 
+CHANGED_ROWS has the payload of ROWS to a server.
+
 Counts and ids are int64. On the way to a server, each bank's rows are padded to a multiple of 8 bytes.
 """
 

@@ -6,9 +6,11 @@ import logging
 
 import numpy
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.checkpoint import checkpoint
 
 import paceline
@@ -52,6 +54,13 @@ def reloaded(value):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
 
 
+def averaged(table):
+    average = AveragedModel(table)
+    for _ in range(2):
+        average.update_parameters(table)
+    return average(IDS)
+
+
 READS = {
     "state dict": lambda table: reloaded(table.state_dict())["weight"],
     "pickled model": lambda table: reloaded(table)(IDS),
@@ -67,16 +76,57 @@ READS = {
     "pickled result": lambda table: reloaded(torch.no_grad()(table)(IDS)),
     "inference mode": torch.inference_mode()(lambda table: table(IDS) * 2),
     "moved to its own device": lambda table: table.to("cpu")(IDS),
+    "moved to another name of its device": lambda table: table.to("cpu:0")(IDS),
+    "safetensors": lambda table: safetensors.torch.load(safetensors.torch.save({"a": table.weight.data}))["a"],
+    "product": lambda table: table(IDS) @ table.weight.T,
+    "mask": lambda table: table.weight[torch.arange(300) < 2],
+    "average": averaged,
 }
 
 
 def test_reads_give_the_values_of_a_local_table(distribute):
     table = new_table()
-    distribute(table)
+    optimizer = distribute(table)
     assert isinstance(table.weight, nn.Parameter)
     assert "on the parameter servers" in repr(table.weight)
     for name, read in READS.items():
         assert read(table).tolist() == read(new_table()).tolist(), name
+        optimizer.step()  # The worker drops the rows that it holds.
+
+
+def swapped_and_restored(table):
+    backup = table.weight.data
+    table.weight.data = torch.ones(300, 4)
+    assert table(IDS).sum() == 16
+    table.weight.data = backup
+
+
+WRITES = {
+    "initializer": lambda table: nn.init.ones_(table.weight),
+    "data": lambda table: table.weight.data.mul_(2),
+    "item": lambda table: table.weight.data.__setitem__(0, 7),
+    "row": lambda table: table.weight.data[0].zero_(),
+    "element": lambda table: table.weight.data[3, 0].zero_(),
+    "view": lambda table: table.weight.data.view(-1).clamp_(0, 1),
+    "state dict": lambda table: table.load_state_dict(new_table().state_dict()),
+    "detached": lambda table: table.weight.detach().neg_(),
+    "inference mode": torch.inference_mode()(lambda table: table.weight.data.add_(1)),
+    "converted and back": lambda table: table.half().float(),
+    "swapped and restored": swapped_and_restored,
+}
+
+
+def test_writes_reach_lookups_at_once_and_the_server_with_the_next_step(distribute):
+    table = new_table()
+    local = new_table()
+    optimizers = {table: distribute(table), local: torch.optim.SGD(local.parameters(), lr=0.5)}
+    for name, write in WRITES.items():
+        for each, optimizer in optimizers.items():
+            write(each)
+            each.zero_grad()
+            each(IDS[0]).square().mean().backward()
+            optimizer.step()
+        assert torch.equal(copy.deepcopy(table).weight, local.weight), name
 
 
 def with_new_data(table):
@@ -117,10 +167,10 @@ def test_gradients_equal_those_of_a_local_table(distribute):
         assert torch.equal(table.weight.grad.to_dense(), local.weight.grad.to_dense()), name
 
 
-def test_meta_table_is_read_only_by_row(distribute, caplog):
+def test_meta_table_is_read_only_by_row(distribute, caplog, tmp_path):
     table = new_table(device="meta")
     optimizer = distribute(table, torch.optim.Adagrad(table.parameters()))
-    assert table.weight.device.type == "cpu"
+    assert table.to("cpu:0").weight.device.type == "cpu"
     assert torch.equal(table.weight.detach()[IDS], table(IDS))
     with pytest.raises(UsageError, match=r"no worker holds all of it; read some rows with weight\[ids\]"):
         table.weight.detach().norm()
@@ -129,6 +179,20 @@ def test_meta_table_is_read_only_by_row(distribute, caplog):
         assert optimizer.state_dict()["state"] == {}
     assert "own copies and files lack its rows" in caplog.text
     assert "lacks the state of embedding tables" in caplog.text
+    for name in ("initializer", "data", "item", "row", "detached"):
+        with pytest.raises(UsageError, match="only its optimizer changes it; create it without device='meta'"):
+            step_after(lambda table, _, name=name: WRITES[name](table))(table, optimizer)
+    with pytest.raises(UsageError, match="To average or save it in the script, create it without"):
+        safetensors.torch.save_file(table.state_dict(), tmp_path / "table")
+    script = new_session(launch(Role.WORKER)).script
+    for value in (table, AveragedModel(table)):
+        with pytest.raises(UsageError, match="without device='meta', or leave it out of average"):
+            script.register({"average": value})
+    best = {}
+    script.register({"best": best})
+    best["weights"] = copy.deepcopy(table.state_dict())
+    with pytest.raises(UsageError, match="leave it out of best"):
+        script.data_states()
 
 
 def step_after(change):
@@ -146,16 +210,12 @@ REFUSED_USES = [
     (lambda table, _: table(torch.ones(2)), "must be a plain tensor of int64 or int32, not torch.float32"),
     (lambda table, _: functional.embedding_bag(IDS[0], table.weight, torch.tensor([0, 3])), "offsets for weight"),
     (lambda table, _: functional.embedding_bag(IDS, table.weight, mode="max"), "has mode='max'"),
-    (lambda table, _: functional.linear(torch.ones(4), table.weight), "only lookups can have a gradient"),
-    (lambda table, _: nn.init.zeros_(table.weight), "only its optimizer changes it"),
-    (lambda table, _: table.weight.data.mul_(2), "only its optimizer changes it"),
-    (lambda table, _: table.weight.data.__setitem__(0, 0), "only its optimizer changes it"),
-    (step_after(lambda table, _: table.weight.data[0].zero_()), "only its optimizer changes it"),
-    (step_after(lambda table, _: table.weight.data[3, 0].zero_()), "only its optimizer changes it"),
-    (step_after(lambda table, _: table.weight.data.view(-1).clamp_(0, 1)), "only its optimizer changes it"),
+    (lambda table, _: (table.weight @ torch.ones(4)).sum().backward(), "only lookups can have a gradient"),
+    (lambda table, _: setattr(table.weight, "data", torch.ones(301, 4)), "with the same shape and dtype"),
+    (step_after(lambda table, _: table.double()), "with the same shape and dtype"),
+    (lambda table, _: table.float().weight.norm().backward(), "only lookups can have a gradient"),
     (lambda table, _: table.weight.register_hook(print), "gradient hooks and torch.autograd.grad do not reach it"),
     (lambda table, _: torch.autograd.grad(table(IDS).sum(), [table.weight]), "do not reach it"),
-    (step_after(lambda table, _: table.weight.detach().zero_()), "only its optimizer changes it"),
     (step_after(lambda _, optimizer: optimizer.load_state_dict(LOADED)), "the optimizer has a state for weight"),
 ]
 

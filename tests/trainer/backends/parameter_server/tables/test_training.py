@@ -43,6 +43,31 @@ def test_synchronous_equals_one_process(tmp_path, name):
     assert_close(of_workers[2], weights, 0)
 
 
+def test_weights_loaded_between_steps_are_trained_and_after_the_last_are_the_result(tmp_path):
+    def script(worker):
+        model, optimizers = distributed(worker, "SGD")
+        model.tables.load_state_dict({name: 0 * rows for name, rows in model.tables.state_dict().items()})
+        optimizers[0].step()
+        model.load_state_dict(tables.build().state_dict())
+        train(model, optimizers, [worker.rank])
+        best = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        train(model, optimizers, [worker.rank], range(2))
+        model.load_state_dict(best)
+
+    together(script, tmp_path, shards=2, gradients={"connections": 2})
+    assert_close(saved(tmp_path), one_process("SGD", 2))
+
+
+def test_row_wise_adagrad_keeps_float32_state_for_a_half_table():
+    table = nn.Embedding(3, 2, sparse=True, dtype=torch.float16)
+    optimizer = RowWiseAdagrad(table.parameters())
+    (table(torch.tensor([1])) * 2**-14).sum().backward()
+    optimizer.step()
+    optimizer.load_state_dict(optimizer.state_dict())
+    assert optimizer.state[table.weight]["sum"].flatten().tolist() == [0, 2**-28, 0]
+    assert table.weight.isfinite().all()
+
+
 def test_meta_tables_are_bit_identical_on_any_number_of_servers(tmp_path):
     found = []
     for servers in (1, 3):

@@ -28,6 +28,10 @@ NO_TABLE_STATE = (
     "optimizer.state_dict() lacks the state of embedding tables, which stays on the servers; save and resume it with "
     "spec.checkpoint"
 )
+CHANGE_NOT_SAVED = (
+    "the script changed an embedding table right after a step that a checkpoint saves, so a run that resumes from it "
+    "lacks that change; change the table after taking the next batch, or between epochs"
+)
 
 
 class ParameterServerBackend(ServerSession[Exchange]):
@@ -79,6 +83,12 @@ class ParameterServerBackend(ServerSession[Exchange]):
     def has_loaded_weights(self) -> bool:
         """Return True if the script has given its parameters other values since the last step."""
         return any(exchange.has_changed_parameters() for exchange in self.exchanges)
+
+    def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
+        """Send the snapshot for a checkpoint, which holds no rows of tables."""
+        if checkpoint and any(exchange.tables.changes() for exchange in self.exchanges if exchange.tables):
+            self._warn_once(CHANGE_NOT_SAVED)
+        super().send_snapshot(checkpoint, state)
 
     def publish_snapshot(self, step: int, state: bytes) -> None:
         """Send a snapshot from which a replacement replays the steps of all optimizers."""

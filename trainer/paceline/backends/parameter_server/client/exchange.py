@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import is_not
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ from paceline.backends.parameter_server.messages import PushEnd
 from paceline.model import optimizers
 from paceline.model.description import local_parameters, trained_parameters
 from paceline.model.signature import Signature
+from paceline.model.table_layout import Ids
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
@@ -37,6 +38,7 @@ from paceline_core.knobs import Encoding
 from paceline_core.launch import Launch
 
 SHOWN = 3  # The number of changed parameters that a warning names.
+UNSAVED = "this worker's changes after its last step are not saved; only worker-%d's are"
 Encode = Callable[[Bucket], list[memoryview]]
 log = logging.getLogger("paceline")
 
@@ -70,6 +72,7 @@ class PendingPush:
     commits: Sequence[Commit]
     changed: Changed
     began: float
+    changed_tables: tuple[int, ...] = ()
 
     @property
     def answer(self) -> PushAnswer | None:
@@ -179,6 +182,7 @@ class Exchange:
         read_scaling = start_scaling(self.group.optimizer)
         checks = self.launch.spec.gradients.on_non_finite.checks_gradients
         rows = self.tables.gradients(self.group.optimizer, checks) if self.tables else None
+        changed_rows = self.tables.changes() if self.tables else {}
         absent, not_finite, late = self.gradients.finish(was_unscaled(self.group.optimizer))
         if rows and not_finite is None and rows.not_finite is not None:
             not_finite = len(self.parameters) + rows.not_finite
@@ -189,10 +193,13 @@ class Exchange:
         is_lowest = self._lowest == self.launch.ordinal
         if self.is_restarted_replacement and self._first:
             is_lowest = False
-            if changed.all or self._state.is_loaded:
+            if changed.all or changed_rows or self._state.is_loaded:
                 absent = self._discard_loaded(absent, changed)
                 changed = Changed([], [])
+                changed_rows = {}
         self._push_changed(changed)
+        if is_lowest and changed_rows:
+            self._push_changed_rows(changed_rows)
         payload = PushEnd(
             absent,
             settings,
@@ -202,6 +209,7 @@ class Exchange:
             not_finite=None if scaled.found_inf else not_finite,
             changed=tuple(changed.all),
             certain=tuple(changed.certain),
+            changed_tables=tuple(changed_rows),
             has_state=self._state.is_loaded,
             touched=() if is_lowest else tuple(untrained),
             late=late,
@@ -219,7 +227,7 @@ class Exchange:
         if self.tables:  # A gradient is as stale as its oldest prefetched rows.
             header = replace(header, version=self.tables.oldest_version)
         commits = self._send_commits(header, payload, packed, rows.payloads if rows and not late else ())
-        return PendingPush(commits, changed, began)
+        return PendingPush(commits, changed, began, payload.changed_tables)
 
     def take(self, push: PendingPush) -> LastStep:
         """Wait for the answers to a push, and install the parameters."""
@@ -229,7 +237,7 @@ class Exchange:
         self.update_seconds += self.tables.server_seconds if self.tables else 0.0
         if found[0].outcome.reason == NONFINITE:
             report_overflow(self.group.optimizer)
-        self._warn_if_ignored(found[0], push.changed)
+        self._warn_if_ignored(found[0], push)
         self._install(found)
         self.number = self.number + 1
         self._first = False
@@ -290,22 +298,24 @@ class Exchange:
         if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
             self._connections.close()
             return
-        for table in self.tables.tables if self.tables else ():
-            table.check_unchanged(in_place_only=True)
+        changed_rows = self.tables.changes() if self.tables else {}
         changed = self._still_fitting(changed or self._watcher.changes())
         untrained = self.untrained.changed_at_the_end()
         if not self.launch.spec.knobs.waits_for_all:  # This worker's parameters may be stale.
             changed = Changed(changed.certain, [])
         if self._lowest != self.launch.ordinal:
-            self._warn_of_unsaved_changes(changed)
-        elif changed.all or untrained:
+            if changed.certain or changed_rows:
+                log.warning(UNSAVED, self._lowest)
+        elif changed.all or untrained or changed_rows:
             settings = self._settings()
             self._push_changed(changed)
+            self._push_changed_rows(dict.fromkeys(changed_rows))  # Other workers may still update any row.
             payload = PushEnd(
                 [],
                 settings,
                 changed=tuple(changed.all),
                 certain=tuple(changed.certain),
+                changed_tables=tuple(changed_rows),
                 has_state=self._state.is_loaded,
                 final=True,
             )
@@ -387,6 +397,12 @@ class Exchange:
                     pieces = self._targets.pieces(bucket)
                     self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, pieces, self._targets.transfers)
 
+    def _push_changed_rows(self, changes: Mapping[int, Ids | None]) -> None:
+        """Send the script's changes to tables."""
+        for ordinal, connection in enumerate(self._connections.first_lanes):
+            for number, pieces in enumerate(self.tables.changed_rows(changes, ordinal) if self.tables else ()):
+                connection.push(self._header(FrameKind.CHANGED_ROWS, bucket=number), pieces)
+
     def _still_fitting(self, changed: Changed) -> Changed:
         """Leave out the parameters that the script has converted, for example with half() before an export."""
         infos = self.group.signature.parameters
@@ -397,10 +413,6 @@ class Exchange:
         log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
         self._state.drop()
         return list(range(len(self.parameters))) if changed.all else absent
-
-    def _warn_of_unsaved_changes(self, changed: Changed) -> None:
-        if changed.certain:
-            log.warning("this worker's changes after its last step are not saved; only worker-%d's are", self._lowest)
 
     def _send_bucket(self, shard: int, bucket: int, pieces: list[memoryview], transfers: Sequence[Any]) -> None:
         if self._encode is not None:
@@ -433,10 +445,13 @@ class Exchange:
         self._clock.enter("receive", at=max(a.begun for a in found))
         self._clock.enter("apply", at=max(a.done for a in found))
 
-    def _warn_if_ignored(self, answer: PushAnswer, changed: Changed) -> None:
+    def _warn_if_ignored(self, answer: PushAnswer, push: PendingPush) -> None:
         if answer.outcome.ignored and not self._ignored:
             self._ignored = True
-            names = ", ".join(self.group.signature.parameters[i].name for i in changed.certain[:SHOWN])
+            signature = self.group.signature
+            infos = [signature.parameters[i] for i in push.changed.certain]
+            infos += [signature.tables[i] for i in push.changed_tables]
+            names = ", ".join(info.name for info in infos[:SHOWN])
             script_warnings.warn(
                 "this worker changed %s between two steps, but when updates do not wait for all workers, only "
                 "worker-%d's changes are applied",

@@ -124,15 +124,20 @@ class RowLayout:
         payloads = [row_codec.encode_push(RowPush(own, has_gradient)) for own in self._divided(sums)]
         return payloads, min(not_finite, default=None)
 
-    def initial(self, table: int, values: torch.Tensor, ordinal: int) -> Iterator[list[memoryview]]:
-        """Yield the payloads that give one server its rows of a table on the CPU."""
+    def assignments(
+        self, table: int, values: torch.Tensor, ordinal: int, only: Ids | None = None
+    ) -> Iterator[list[memoryview]]:
+        """Yield the payloads that give one server its rows of a whole table, or those among the ascending `only`."""
         bank = self.bank_of(table)
         count = self.piece_rows(table)
-        for start in range(0, len(values), count):
-            ids = numpy.arange(start, min(len(values), start + count))
+        total = len(values if only is None else only)
+        for start in range(0, total, count):
+            ids = numpy.arange(start, min(total, start + count)) if only is None else only[start : start + count]
             servers, local = numpy.divmod(self.keys(bank, [(table, ids)]), self.banks[bank].shard_rows(self._servers))
             rows = list(self._no_rows)
-            rows[bank] = Rows(local[servers == ordinal], values[torch.from_numpy(ids[servers == ordinal])])
+            rows[bank] = Rows(
+                local[servers == ordinal], values[torch.from_numpy(ids[servers == ordinal])].cpu().contiguous()
+            )
             yield row_codec.encode_push(RowPush(rows, numpy.zeros(len(self._places), bool)))
 
     def _empty(self, bank: int, count: int) -> torch.Tensor:

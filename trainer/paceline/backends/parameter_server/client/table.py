@@ -1,13 +1,13 @@
 """One embedding table as the script sees it, once its rows are on the servers."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import numpy
 import torch
 
 from paceline._torch.device import Readback
-from paceline._torch.remote_tensors import RemoteWeight, sparse_parts
+from paceline._torch.remote_tensors import RemoteWeight, refuse_dense_gradient, sparse_parts
 from paceline._torch.tensors import versions
 from paceline.backends.parameter_server.client import lookups
 from paceline.backends.parameter_server.client.lookups import Bags, Lookup
@@ -19,9 +19,13 @@ from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 
 COPYING_INDICES = (list, torch.Tensor, numpy.ndarray)  # With any other index, torch returns a view.
-CHANGED = (
-    "{name} is on the parameter servers, where only its optimizer changes it; initialize, load and convert it before "
-    "paceline.distribute(), and resume with spec.checkpoint"
+REPLACED = (
+    "{name} is on the parameter servers, where it must stay the same parameter with the same shape and dtype; replace, "
+    "resize or convert it before paceline.distribute(), or do so with a copy"
+)
+NEVER_WRITTEN = (
+    "{name} was created on the meta device, so only its optimizer changes it; create it without device='meta', or "
+    "leave it out of the state dict and load with strict=False"
 )
 USED_WHOLE = (
     "{name} is on the parameter servers, so only lookups can have a gradient; call the embedding or index its weight "
@@ -29,7 +33,8 @@ USED_WHOLE = (
 )
 NEVER_WHOLE = (
     "{name} was created on the meta device, so no worker holds all of it; read some rows with weight[ids], or the "
-    "whole table from the run's weights.safetensors"
+    "whole table from the run's weights.safetensors. To average or save it in the script, create it without "
+    "device='meta'"
 )
 NO_AUTOGRAD = (
     "{name} is on the parameter servers, where gradient hooks and torch.autograd.grad do not reach it; read or change "
@@ -37,7 +42,8 @@ NO_AUTOGRAD = (
 )
 NOT_SAVED = (
     "%s was created on the meta device, so the script's own copies and files lack its rows; they are in the run's "
-    "weights.safetensors and checkpoints"
+    "weights.safetensors and checkpoints. Loading such a copy fails: to keep the best weights or an average, create "
+    "the table without device='meta'"
 )
 OPTIONS = (
     "max_norm",
@@ -62,6 +68,9 @@ class Table:
     """Table `number` of its owner. Creating it replaces the module's weight with a `RemoteWeight`.
 
     Gradients accumulate on the host until the script clears them, as they would in `weight.grad`.
+
+    Once the script uses the whole table, the worker holds all rows until the next step. Reads, writes and lookups then
+    use those, and the step sends the rows that have changed.
     """
 
     def __init__(
@@ -81,13 +90,20 @@ class Table:
         self.weight: torch.Tensor = module.weight
         self.rows, self._width = self.weight.shape
         self.seeded = embeddings.seeded(module) if self.weight.is_meta else None
+        self.has_values = self.seeded is None
+        self._dtype = self.weight.dtype  # On the servers.
         self._device = device if self.seeded else self.weight.device
         swapped = RemoteWeight(self, self.weight, self._device, is_parameter=True)
         embeddings.replace_weight(name, self.weight, swapped)
+        refuse_dense_gradient(self.weight, USED_WHOLE.format(name=name))
         self.initial = None if self.seeded else swapped.detach().cpu()  # Until the worker has joined.
         self._gradient: torch.Tensor | None = None  # What the script has seen or assigned.
         self._new_gradients: list[tuple[Ids, Readback]] = []
-        self._copy: tuple[torch.Tensor, list[int]] | None = None  # The last that the script may take for a view.
+        self._held: torch.Tensor | None = None
+        self._is_written = False
+        self._views: list[tuple[torch.Tensor, list[int]]] = []  # Of the held rows, each with its first version.
+        # The last pulled rows that the script may take for a view, with their first version and their index.
+        self._slice: tuple[torch.Tensor, list[int], Any] | None = None
         self._has_warned = False
 
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
@@ -113,6 +129,9 @@ class Table:
 
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
         """Pull only the rows that an index needs, if it starts with ids, a number or a slice."""
+        self._write_slice_back()
+        if self._held is not None and not (weight.requires_grad and torch.is_grad_enabled()):
+            return self._held[index]
         first, *rest = index if isinstance(index, tuple) and index else (index,)
         if isinstance(first, slice):
             ids = torch.from_numpy(numpy.arange(*first.indices(self.rows)))
@@ -123,56 +142,71 @@ class Table:
         else:
             ids = None
         if ids is None or ids.dtype is torch.bool or not all(isinstance(each, slice) for each in rest):
-            values = self.whole(weight.requires_grad and torch.is_grad_enabled())[index]
-        else:
-            values = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
-        return values if any(isinstance(each, COPYING_INDICES) for each in (first, *rest)) else self.watched(values)
-
-    def detached(self) -> torch.Tensor:
-        """Return a copy of the table, or a reference to one that no worker may hold."""
-        return self.weight.data if self.seeded else self.watched(self.whole())
-
-    def whole(self, needs_gradient: bool = False) -> torch.Tensor:
-        """Return a copy of all rows."""
-        if needs_gradient or self.seeded:
-            raise UsageError((USED_WHOLE if needs_gradient else NEVER_WHOLE).format(name=self.name))
-        values = torch.empty(self.weight.shape, dtype=self.weight.dtype, device=self._device)
-        count = self._owner.piece_rows(self._number)
-        for start in range(0, self.rows, count):
-            ids = numpy.arange(start, min(self.rows, start + count))
-            values[start : start + count] = self._defer(ids, self._device, shape=(len(ids), self._width)).result()
+            return torch.Tensor.__getitem__(weight, index)
+        values = self.embedding(torch.where(ids < 0, ids + self.rows, ids), weight)[(..., *rest)]
+        if not isinstance(first, COPYING_INDICES):
+            self._slice = values, versions([values]), index
         return values
+
+    def whole(self, writes: bool = False) -> torch.Tensor:
+        """Return the tensor that holds all rows until the next step. Raises UsageError for a meta table."""
+        if self.seeded:
+            raise UsageError((NEVER_WRITTEN if writes else NEVER_WHOLE).format(name=self.name))
+        self._write_slice_back()
+        if self._held is None:
+            self._held = self._pull_whole()
+            self.watch(self._held)
+        self._is_written = self._is_written or writes
+        return self._held
+
+    def assign(self, values: torch.Tensor) -> None:
+        """Hold other rows, which may be on another device."""
+        self._held = values
+        self._device = values.device
+        self._is_written = True
 
     def saved(self) -> torch.Tensor:
         """Return a copy of the table, or with a warning one on the meta device."""
         if not self.seeded:
-            return self.whole()
+            self._write_slice_back()
+            return self._pull_whole() if self._held is None else self._held.clone()
         if not self._has_warned:
             self._has_warned = True
             script_warnings.warn(NOT_SAVED, self.name)
         return torch.empty(self.weight.shape, dtype=self.weight.dtype, device="meta")
 
-    def watched(self, copy: torch.Tensor) -> torch.Tensor:
-        """Return a copy that the script takes for a view. `check_unchanged` notices if it writes to it."""
-        self.check_unchanged(in_place_only=True)
-        self._copy = copy, versions([copy])
-        return copy
+    def watch(self, view: torch.Tensor) -> None:
+        """Notice writes through a view of the held rows."""
+        self._views.append((view, versions([view])))
+
+    def changed_ids(self) -> Ids:
+        """Return the rows to which the script has given other values. A converted table, as for an export, has none."""
+        self._write_slice_back()
+        is_written = self._is_written or any(versions([view]) != first for view, first in self._views)
+        if self._held is None or not is_written or self._held.dtype != self._dtype or self._held.is_meta:
+            return numpy.empty(0, numpy.int64)
+        differs = [(self._held[rows] != values).any(1).cpu() for rows, values in self._pull_pieces()]
+        return numpy.flatnonzero(torch.cat(differs).numpy())
+
+    def release(self) -> None:
+        """Drop the held rows, because the servers have newer ones."""
+        self._held = None
+        self._is_written = False
+        self._views = []
+        self._slice = None
 
     def refuse_autograd(self) -> None:
         """Raise UsageError."""
         raise UsageError(NO_AUTOGRAD.format(name=self.name))
 
-    def refuse_change(self) -> None:
+    def refuse_replacement(self) -> None:
         """Raise UsageError."""
-        raise UsageError(CHANGED.format(name=self.name))
+        raise UsageError(REPLACED.format(name=self.name))
 
-    def check_unchanged(self, in_place_only: bool = False) -> None:
-        """Raise UsageError if the script has written to what it took for the table, or has replaced the weight."""
-        watched = self._copy
-        self._copy = None
-        is_written = watched is not None and versions([watched[0]]) != watched[1]
-        if is_written or not (in_place_only or self._module.weight is self.weight):
-            self.refuse_change()
+    def check_not_replaced(self) -> None:
+        """Raise UsageError if the script has replaced or converted the weight."""
+        if self._module.weight is not self.weight or (self._held is not None and self._held.dtype != self._dtype):
+            self.refuse_replacement()
 
     @property
     def gradient(self) -> torch.Tensor | None:
@@ -206,12 +240,37 @@ class Table:
         return None if padding is None else int(padding % self.rows)
 
     def _look_up(self, flat: Ids, ids: torch.Tensor, weight: torch.Tensor, **details: Any) -> torch.Tensor:
-        return self._defer(flat, self._device if ids.is_cpu else ids.device, **details).tensor(weight)
+        device = self._device if ids.is_cpu else ids.device
+        lookup = Lookup(self._number, flat, device, self._owner.fetch, self._add_gradient, **details)
+        self._write_slice_back()
+        if self._held is None:
+            self._owner.defer(lookup)
+        else:
+            lookup.complete(self._held[torch.from_numpy(flat)].to(device), numpy.arange(len(flat)))
+        return lookup.tensor(weight)
 
-    def _defer(self, ids: Ids, device: torch.device, **details: Any) -> Lookup:
-        lookup = Lookup(self._number, ids, device, self._owner.fetch, self._add_gradient, **details)
-        self._owner.defer(lookup)
-        return lookup
+    def _write_slice_back(self) -> None:
+        if self._slice is not None:
+            values, first, index = self._slice
+            if versions([values]) != first:
+                self._slice = None
+                self.whole(writes=True)[index] = values.detach()
+
+    @torch.inference_mode(mode=False)  # The rows may outlast an evaluation.
+    def _pull_whole(self) -> torch.Tensor:
+        whole = torch.empty(self.rows, self._width, dtype=self._dtype, device=self._device)
+        for rows, values in self._pull_pieces():
+            whole[rows] = values
+        return whole
+
+    def _pull_pieces(self) -> Iterator[tuple[slice, torch.Tensor]]:
+        count = self._owner.piece_rows(self._number)
+        for start in range(0, self.rows, count):
+            ids = numpy.arange(start, min(self.rows, start + count))
+            shape = (len(ids), self._width)
+            lookup = Lookup(self._number, ids, self._device, self._owner.fetch, self._add_gradient, shape=shape)
+            self._owner.defer(lookup)
+            yield slice(start, start + count), lookup.result()
 
     def _add_gradient(self, ids: Ids, values: torch.Tensor) -> None:
         self._new_gradients.append((ids, Readback(values)))

@@ -121,7 +121,7 @@ class TableGroup:
         """Yield the payloads of one server's initial rows."""
         for number, table in enumerate(self.tables):
             if table.initial is not None:
-                yield from self._layout.initial(number, table.initial, ordinal)
+                yield from self._layout.assignments(number, table.initial, ordinal)
 
     def drop_initial_rows(self) -> None:
         """Free the rows that the script has created."""
@@ -184,13 +184,22 @@ class TableGroup:
     # Steps.
 
     def gradients(self, optimizer: torch.optim.Optimizer, checks: bool) -> RowGradients:
-        """Return this step's gradients. Raises UsageError if the script has changed a table or its state."""
+        """Return this step's gradients. Raises UsageError if the script has replaced a table or its state."""
         self.fetch()  # A lookup that is first used after the step must have the rows from before it.
         for table in self.tables:
-            table.check_unchanged()
+            table.check_not_replaced()
             if optimizer.state.get(table.weight):
                 raise UsageError(LOADED_STATE.format(name=table.name))
         return RowGradients(*self._layout.gradients([table.gradient_rows() for table in self.tables], checks))
+
+    def changes(self) -> dict[int, Ids]:
+        """Return the rows that the script has changed since the last step, by the number of their table."""
+        return {number: ids for number, table in enumerate(self.tables) if len(ids := table.changed_ids())}
+
+    def changed_rows(self, changes: Mapping[int, Ids | None], ordinal: int) -> Iterator[list[memoryview]]:
+        """Yield the payloads of one server's part of the changes. None stands for all rows of a table."""
+        for number, ids in changes.items():
+            yield from self._layout.assignments(number, self.tables[number].whole(), ordinal, ids)
 
     def set_version(self, version: int, keeps_prefetched: bool) -> None:
         """Start the next step. After a rejection it gets fresh rows, or it might be too stale as well."""
@@ -198,6 +207,8 @@ class TableGroup:
         self.server_seconds = 0.0
         self._prefetched = list(self._prefetching) if keeps_prefetched else []
         self._prefetching.clear()
+        for table in self.tables:
+            table.release()
 
     def _find_prefetched(self, lookup: Lookup, bank: int) -> Found | None:
         for pull in self._prefetched:

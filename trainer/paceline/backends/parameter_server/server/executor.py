@@ -186,7 +186,8 @@ class Executor:
         if last.version >= self.version - self._max_trailing_updates():
             self.shard.install(last.changed if self.rules.reads_parameters else last.certain, last.values)
             self.untrained.take(worker, self._sent_by(worker))
-        elif last.certain:
+            self._change_rows(last)
+        elif last.certain or last.changed_tables:
             log.warning("worker-%d's changes after its last step are not saved: other workers made more steps", worker)
 
     def _max_trailing_updates(self) -> int:
@@ -416,7 +417,7 @@ class Executor:
                 self._change(worker, push, untrained[worker], newest=push.version == version - 1)
             elif self.rules.all_change_alike and lowest is not None:
                 self._refuse(worker, push, lowest, untrained[self.lowest])
-            elif push.certain or push.loaded:
+            elif push.certain or push.changed_tables or push.loaded:
                 ignored.add(worker)
         return ignored
 
@@ -425,10 +426,17 @@ class Executor:
         if not newest:
             self._sent.keep_others(worker, push.values)
         _changes(worker, push, untrained, newest).apply(self.shard, self.untrained)
+        self._change_rows(push)
+
+    def _change_rows(self, push: Push) -> None:
+        if self.tables:
+            for rows in push.changed_rows:
+                self.tables.assign(rows)
 
     def _refuse(self, worker: int, push: Push, first: Push, untrained: Mapping[int, Data]) -> None:
         signature = self.shard.signature
         names = [signature.parameters[i].name for i in sorted(push.certain - first.changed)]
+        names += [signature.tables[i].name for i in sorted(push.changed_tables - first.changed_tables)]
         # `first.touched` is set if that worker was not yet the lowest when it pushed.
         touched = push.touched - untrained.keys() - first.touched
         frozen = [n for n in sorted(touched) if n < len(signature.frozen)]

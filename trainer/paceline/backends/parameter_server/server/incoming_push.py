@@ -32,6 +32,7 @@ class IncomingPush:
         self.values: dict[int, Bytes] = {}  # Parameters that the script has changed, by bucket.
         self.state = b""  # The optimizer state that the script has loaded.
         self.rows: RowPush | None = None  # The gradients of embedding tables.
+        self.changed_rows: dict[int, RowPush] = {}  # Rows that the script has changed, by piece.
 
     def wants(self, key: Key) -> bool:
         """Return True if data for this push should be stored. Raises ProtocolError for an outdated push."""
@@ -46,6 +47,7 @@ class IncomingPush:
                 self.values = {}
                 self.state = b""
                 self.rows = None
+                self.changed_rows = {}
             return not self._complete
 
     def changed_values(self, bucket: int, shard: Shard) -> Bytes:
@@ -60,6 +62,14 @@ class IncomingPush:
     def received_rows(self, rows: RowPush) -> None:
         """Keep the gradients of embedding tables."""
         self.rows = rows
+
+    def received_changed_rows(self, piece: int, rows: RowPush, limit: int) -> None:
+        """Keep rows that the script has changed. Raises ProtocolError if the push has more than `limit` of them."""
+        if any(len(bank.ids) for bank in rows.banks):
+            self.changed_rows[piece] = rows
+        if sum(len(bank.ids) for each in self.changed_rows.values() for bank in each.banks) > limit:
+            self.changed_rows = {}
+            raise ProtocolError("too_large", f"the push changes more than the {limit} rows of this server")
 
     def received(self, bucket: int) -> None:
         """Mark a bucket as completely received."""

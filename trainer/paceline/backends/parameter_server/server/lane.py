@@ -116,6 +116,8 @@ class Lane:
                 return self._state_sink(header)
             case FrameKind.ROWS:
                 return self._rows_sink(header)
+            case FrameKind.CHANGED_ROWS:
+                return self._changed_rows_sink(header)
             case _:
                 return self._bucket_sink(header)
 
@@ -276,6 +278,16 @@ class Lane:
         receive = self._incoming.received_rows if header.step else tables.assign
         return Sink(data.data, lambda: receive(row_codec.decode_push(data, tables.banks, tables.servers)))
 
+    def _changed_rows_sink(self, header: Header) -> Sink | None:
+        tables = self._tables()
+        limit = sum(bank.shard_rows(tables.servers) for bank in tables.banks)
+
+        def receive(data: bytearray) -> None:
+            rows = row_codec.decode_push(numpy.frombuffer(data, numpy.uint8), tables.banks, tables.servers)
+            self._incoming.received_changed_rows(header.bucket, rows, limit)
+
+        return self._bounded_sink(header, row_codec.push_limit(tables.banks, tables.servers), receive)
+
     def _untrained_sink(self, header: Header) -> Sink | None:
         infos = self._shard.signature.untrained
         if not self._carries_untrained:
@@ -309,6 +321,7 @@ class Lane:
         if end.late and not self._knobs.rejects_late:
             raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
         is_known = all(0 <= index < len(signature.parameters) for index in (*end.absent, *end.changed, *end.certain))
+        is_known = is_known and all(0 <= index < len(signature.tables) for index in end.changed_tables)
         if not is_known or not (end.not_finite is None or 0 <= end.not_finite < len(signature.trained)):
             raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
         if header.step == 0:
@@ -339,4 +352,6 @@ def _push(header: Header, end: PushEnd, incoming: IncomingPush) -> Push:
         last=end.last,
         late=end.late,
         rows=incoming.rows,
+        changed_tables=frozenset(end.changed_tables),
+        changed_rows=list(incoming.changed_rows.values()),
     )

@@ -54,6 +54,8 @@ class Push:
     last: bool = False  # The script makes no more steps.
     late: bool = False  # The gradient was not sent, because it could only be rejected.
     rows: RowPush | None = None  # The gradients of embedding tables.
+    changed_tables: frozenset[int] = frozenset()  # Tables that the script has changed.
+    changed_rows: Sequence[RowPush] = ()  # Their new rows, from the lowest worker.
     arrived: float = field(default_factory=time.monotonic)
 
     @property

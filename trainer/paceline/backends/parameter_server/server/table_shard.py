@@ -66,9 +66,10 @@ class TableShard:
                     part.generate(index, seeded)
 
     def assign(self, push: RowPush) -> None:
-        """Store some of worker 0's initial rows."""
-        for part, rows in zip(self.parts, push.banks, strict=True):
-            part.assign(rows)
+        """Store some of worker 0's initial rows, or rows that a script has changed."""
+        with self._lock:
+            for part, rows in zip(self.parts, push.banks, strict=True):
+                part.assign(rows)
 
     def read(self, ids: Sequence[Ids], version: int, out: Buffer) -> None:
         """Copy some rows of each bank to `out`, as of `version` if the history has it."""
