@@ -1,9 +1,14 @@
 """A resume does not repeat changes that a script makes between epochs or only once."""
 
+from contextlib import nullcontext
+
 import pytest
+import torch
 
 from paceline.checkpoint.storage import checkpoint_folder
 from tests.support.runs import Run
+from tests.support.trainer.resume_data_position import Script, shuffled
+from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 - a fixture
 
 SCRIPT = """
 import copy, torch, paceline
@@ -83,3 +88,31 @@ def test_buffers_changed_between_optimizer_steps_are_restored(run: Run, strategy
     again = run(TWO_MODELS, "--resume", str(oldest), **settings)
     assert again.code == 0, again.output
     assert again.result["weights_sha256"] == whole.result["weights_sha256"]
+
+
+@pytest.mark.parametrize("skips_epochs", [True, False])
+@pytest.mark.parametrize("step", [2, 6, 8, 10])
+def test_registered_generator_repeats_its_draws_before_the_resumed_epoch(skips_epochs: bool, step: int) -> None:
+    def train(script: Script) -> list[list[float]]:
+        generator = torch.Generator().manual_seed(1)
+        script.state(generator=generator)
+        batches = script.shard(shuffled())
+        for _ in batches.epochs(3) if skips_epochs else range(3):
+            of_epoch = torch.rand(1, generator=generator)
+            for _ in batches:
+                script.step(of_epoch + torch.rand(1, generator=generator))
+        return [seen[0] for seen in script.seen]
+
+    whole = Script(0, {}, b"", (step,))
+    assert train(whole)[step:] == train(Script(0, {}, whole.states[step], ()))
+
+
+def test_new_iterator_in_each_epoch_yields_a_dry_run_batch() -> None:
+    whole = Script(0, {}, b"", (6,))
+    for _ in range(2):
+        for x in whole.shard(x for x in torch.arange(8)):
+            whole.step(x)
+    resumed = Script(0, {}, whole.states[6], ())
+    resumed.worker.training.needs_dry_runs = True
+    resumed.worker.training.dry_run = nullcontext
+    assert [[int(x) for x in resumed.shard(x for x in torch.arange(8))] for _ in range(2)] == [[0], [4, 6]]

@@ -1,5 +1,7 @@
 """Warnings about loops that repeat their per-epoch code, and about learning rates that differ after a resume."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from paceline.recovery.learning_rates import warn_if_overridden
@@ -28,6 +30,7 @@ def test_loop_that_repeats_epochs_warns_once(
     ("schedule", "warning"),
     [
         ("registered", ""),
+        ("of its own class", ""),
         ("before each step", "step 1 after the resume uses the learning rate 1, but the checkpoint has 0.333333"),
         ("after each step", "step 2 after the resume uses the learning rate 1, but the checkpoint has 0.333333"),
     ],
@@ -37,6 +40,9 @@ def test_changed_learning_rate_after_resume_is_reported(
 ) -> None:
     def train(script: Script) -> None:
         script.state(other=script.scheduler if schedule == "registered" else Counter())
+        if schedule == "of its own class":
+            methods = {name: getattr(script.scheduler, name) for name in ("step", "state_dict", "load_state_dict")}
+            script.state(scheduler=SimpleNamespace(**methods))
         (group,) = script.optimizer.param_groups
         batches = script.shard(shuffled(60))
         for count, (x,) in enumerate(batches, start=1):
@@ -45,7 +51,7 @@ def test_changed_learning_rate_after_resume_is_reported(
             script.step(x)
             if schedule == "after each step":
                 group["lr"] = 1 / count
-            if schedule == "registered":
+            if schedule in ("registered", "of its own class"):
                 script.scheduler.step()
 
     whole = Script(0, {}, b"", (3,))

@@ -192,8 +192,6 @@ class ShardedLoader:
 
     def _dry_run_batch(self, iteration: Iteration) -> Iterator[Any]:
         """Yield one dry-run batch for a skipped epoch."""
-        if not self._source.is_rereadable:
-            return
         with closing(self._source.batches(iteration.epoch)) as source:
             batch = next(source, _END)
         if batch is not _END:

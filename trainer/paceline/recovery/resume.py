@@ -6,7 +6,6 @@ from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 
-from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
 from paceline.data import step_loop
 from paceline.data.position import Iteration
@@ -167,7 +166,7 @@ class Resume:
     def epochs_skipped(self) -> None:
         """Give the code between epochs the random state that it had after the last completed epoch."""
         if self.snapshot is not None and self._phase in UNRESTORED and self.snapshot.random_at_epoch_end:
-            set_random_states(self.snapshot.random_at_epoch_end)
+            self._script.set_random_states(self.snapshot.random_at_epoch_end)
 
     def position_reached(self) -> None:
         """Restore the snapshot now that the data is at its position, or when the next iteration starts."""
@@ -214,7 +213,7 @@ class Resume:
         if iteration.steps and self._phase in UNRESTORED:
             self.epochs_skipped()
         elif iteration.steps:
-            self._script.epoch_ended(random_states())
+            self._script.epoch_ended(self._script.random_states())
 
     def collective_called(self) -> None:
         """Handle a call of all_gather or mean within an epoch."""

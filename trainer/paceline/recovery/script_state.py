@@ -2,7 +2,7 @@
 
 import copy
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -10,6 +10,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
+from paceline._torch.remote_tensors import is_remote
+from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.data.loop_inference import LoopTracker
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts
@@ -21,6 +23,11 @@ from paceline.recovery.plain_state import GeneratorState, PlainState
 from paceline_core.errors import UsageError
 
 UPDATED_AFTER_A_STEP = (LRScheduler, GradScaler, torch.nn.Module, torch.optim.Optimizer)
+GENERATORS = "registered"  # The key of the script's own generators, beside the global ones.
+NO_VALUES = (
+    "paceline.state({name}=...) holds a tensor without values, such as a table that was created on the meta device or "
+    "a copy of one; create the table without device='meta', or leave it out of {name}"
+)
 
 
 class Stateful(Protocol):
@@ -58,6 +65,16 @@ class ScriptState:
     def _is_sharded_loader(self, value: object) -> bool:
         return self.loop.data_sets.saves_state_of(value.unsharded if isinstance(value, ShardedLoader) else value)
 
+    def random_states(self) -> dict[str, Any]:
+        """Return the states of the global and the registered random generators."""
+        own = {name: value.state_dict() for name, value in self.objects.items() if isinstance(value, GeneratorState)}
+        return random_states() | ({GENERATORS: own} if own else {})
+
+    def set_random_states(self, saved: Mapping[str, Any]) -> None:
+        """Restore the result of `random_states`."""
+        set_random_states(saved)
+        self.load(saved.get(GENERATORS, {}))
+
     def epoch_ended(self, random: dict[str, Any] | None) -> None:
         """Keep the random state from the end of the last completed epoch."""
         self.random_at_epoch_end = random
@@ -73,7 +90,7 @@ class ScriptState:
             value = given if is_stateful else plain_state.adapt(name, given)
             try:
                 if not isinstance(value, DataLoader | ShardedLoader):  # Their state_dict() may start an iteration.
-                    state_values.encode(value.state_dict())
+                    state_values.encode(_with_values(name, value.state_dict()))
             except TypeError as error:
                 where = "its state_dict()" if is_stateful else name
                 raise UsageError(f"paceline.state({name}=...): {where}{error}") from None
@@ -86,7 +103,7 @@ class ScriptState:
     def data_states(self) -> dict[str, Any]:
         """Copy the states of the objects that drawing a batch may change."""
         objects = {name: value for name, value in self.objects.items() if not isinstance(value, UPDATED_AFTER_A_STEP)}
-        return {name: copy.deepcopy(value.state_dict()) for name, value in objects.items()}
+        return {name: copy.deepcopy(_with_values(name, value.state_dict())) for name, value in objects.items()}
 
     def load(self, states: Mapping[str, Any]) -> None:
         """Load the states of those objects that are registered."""
@@ -102,8 +119,9 @@ class ScriptState:
         return any(not isinstance(value, without) for value in self.objects.values())
 
     def has_scheduler(self) -> bool:
-        """Return True if one of torch's learning rate schedulers is registered, or a framework saves its own."""
-        return self.framework is not None or any(isinstance(value, LRScheduler) for value in self.objects.values())
+        """Return True if a framework saves a scheduler, or a registered object has a scheduler's `step` method."""
+        others = (value for value in self.objects.values() if not isinstance(value, GradScaler | torch.optim.Optimizer))
+        return self.framework is not None or any(callable(getattr(value, "step", None)) for value in others)
 
     def depends_on_weights(self, excluded: Iterable[object]) -> bool:
         """Return True if an object follows losses or weights, so that a replay would give it a different state.
@@ -149,9 +167,20 @@ def _on_devices_of(saved: Any, current: Any) -> Any:
     return saved
 
 
+def _with_values(name: str, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a registered object's state. Raises UsageError if one of its tensors has no values to save."""
+    if any(tensor.is_meta or (is_remote(tensor) and is_remote(tensor.detach())) for tensor in _tensors(state)):
+        raise UsageError(NO_VALUES.format(name=name))
+    return state
+
+
 def _has_tensor(value: Any, min_dimensions: int) -> bool:
-    if isinstance(value, Mapping):
-        value = [*value.values()]
-    if isinstance(value, list | tuple | deque):
-        return any(_has_tensor(each, min_dimensions) for each in value)
-    return isinstance(value, torch.Tensor) and value.dim() >= min_dimensions
+    return any(tensor.dim() >= min_dimensions for tensor in _tensors(value))
+
+
+def _tensors(value: Any, around: tuple[int, ...] = ()) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple | deque) and id(value) not in around:  # It may contain itself.
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors(each, (*around, id(value)))
