@@ -274,7 +274,7 @@ class Resume:
             script_warnings.warn("the checkpoint has a state for %s, which was not passed to paceline.state()", name)
 
     def _apply(self, snapshot: WorkerSnapshot) -> None:
-        self._script.load(snapshot.objects)
+        self._script.load(self._host.load_own_parts(snapshot))
         if not self._script.may_hold_schedule() and self._learning_rate_differs(snapshot):
             script_warnings.warn(SCHEDULE)
         elif self._loop.data_sets.rank == 0 and any(snapshot.steps):
