@@ -90,7 +90,7 @@ class ScriptState:
             value = given if is_stateful else plain_state.adapt(name, given)
             try:
                 if not isinstance(value, DataLoader | ShardedLoader):  # Their state_dict() may start an iteration.
-                    state_values.encode(_with_values(name, value.state_dict()))
+                    state_values.encode(state_values.without_shards(_with_values(name, value.state_dict())))
             except TypeError as error:
                 where = "its state_dict()" if is_stateful else name
                 raise UsageError(f"paceline.state({name}=...): {where}{error}") from None
@@ -103,7 +103,9 @@ class ScriptState:
     def data_states(self) -> dict[str, Any]:
         """Copy the states of the objects that drawing a batch may change."""
         objects = {name: value for name, value in self.objects.items() if not isinstance(value, UPDATED_AFTER_A_STEP)}
-        return {name: copy.deepcopy(_with_values(name, value.state_dict())) for name, value in objects.items()}
+        states = {name: _with_values(name, value.state_dict()) for name, value in objects.items()}
+        # Sharded tensors follow the weights, and a copy of them may not fit on the device.
+        return {name: copy.deepcopy(state) for name, state in states.items() if not state_values.has_shards(state)}
 
     def load(self, states: Mapping[str, Any]) -> None:
         """Load the states of those objects that are registered."""
