@@ -127,7 +127,9 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
             _data_parallel().set(ranks.index(rank()), len(ranks))
     elif hasattr(model, "named_modules"):
         from paceline.model import embeddings
+        from paceline.worker import other_launchers
 
+        other_launchers.warn_once()
         embeddings.materialize(model, optimizer)
     return model, optimizer
 
