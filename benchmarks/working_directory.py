@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from paceline.launcher.working_directory import volume_of
 from paceline.manifest.scripts import Script
 from paceline_core import results_policy, validation
 from paceline_core.launch import Launch, Role
@@ -36,6 +37,7 @@ def rows() -> Iterator[str]:
 
 
 def _measure(root: Path, url: str, objects: Path, variables: dict[str, str]) -> str:
+    assert volume_of(root) is None, f"{root} counts as a volume; set TMPDIR to /dev/shm or the root file system"
     stored = objects / "train/results/0"
     with _pod(root / "first", url, variables) as pod:
         _fill(root / "first/code")

@@ -1,6 +1,7 @@
 """The files in a pod's working directory that would end with the pod."""
 
 import os
+import re
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -14,7 +15,7 @@ from paceline_core.errors import UsageError
 
 CACHES = ("__pycache__", ".cache", ".nv", ".triton")  # In an image's home folder, the second also holds tokens.
 MOUNTS = Path("/proc/self/mountinfo")
-EMPTY_DIR = "/kubernetes.io~empty-dir/"  # In the source of such a volume's mount.
+EMPTY_DIR = re.compile(r"/kubernetes\.io~empty-dir/| - tmpfs ")  # In the line of such a volume, on disk or in memory.
 
 
 class WorkingDirectory:
@@ -70,15 +71,15 @@ def volume_of(folder: Path) -> Path | None:
     """Return the mount point of the volume on which a folder outlives the pod, or None."""
     mounts = _mounts()
     mount = next(parent for parent in (folder, *folder.parents) if str(parent) in mounts or parent.is_mount())
-    is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve()) or EMPTY_DIR in mounts.get(str(mount), "")
-    return None if is_own else mount
+    is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve())
+    return None if is_own or EMPTY_DIR.search(mounts.get(str(mount), "")) else mount
 
 
 def _mounts() -> dict[str, str]:
-    """Return each mount point's source folder. `os.path.ismount` misses a volume on the same disk."""
+    """Return the line of each mount point. `os.path.ismount` misses a volume on the same disk."""
     with suppress(FileNotFoundError):
-        rows = (line.split(" ") for line in MOUNTS.read_text(errors="surrogateescape").splitlines())
-        return {row[4].replace("\\040", " "): row[3] for row in rows}
+        lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
+        return {line.split(" ")[4].replace("\\040", " "): line for line in lines}
     return {}
 
 
