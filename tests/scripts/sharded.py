@@ -4,6 +4,7 @@ The global batch and the initial weights are the same in every layout, so all mu
 """
 
 import argparse
+import copy
 
 import torch
 import torch.distributed as dist
@@ -50,6 +51,25 @@ class Model(nn.Module):
         return self.head(self.blocks(self.embedding(tokens)) * self.gain + self.frozen)
 
 
+class TwoOptimizers(torch.optim.AdamW):
+    """AdamW, followed by an inner optimizer whose state is only in the state dict."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, lr=0.02, foreach=False)
+        self.inner = torch.optim.SGD(parameters, lr=0.01, momentum=0.9, foreach=False)
+
+    def step(self):
+        super().step()
+        self.inner.step()
+
+    def state_dict(self):
+        return super().state_dict() | {"inner": self.inner.state_dict()}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.inner.load_state_dict(state["inner"])
+
+
 def sharded(model, layout):
     """Shard the model, and return the number of data-parallel ranks."""
     if layout == "whole":
@@ -94,14 +114,21 @@ def main():
     parser.add_argument("--layout", choices=LAYOUTS, default="fsdp")
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--dropout", type=float, default=0.0)
+    parser.add_argument("--more-state", action="store_true", help="the result depends on other sharded tensors")
     options = parser.parse_args()
 
     model, replicas = build(options.layout, options.dropout)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer = torch.optim.AdamW(trained, lr=0.02, foreach=False)
+    optimizer = TwoOptimizers(trained) if options.more_state else torch.optim.AdamW(trained, lr=0.02, foreach=False)
     model, optimizer = paceline.distribute(model, optimizer)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
     paceline.state(schedule=schedule)
+    assert paceline.data_parallel_size() == replicas
+    assert paceline.data_parallel_rank() == paceline.rank() * replicas // paceline.world_size()
+    best = {"weights": None}
+    average = nn.ParameterList(parameter.detach().clone() for parameter in trained).requires_grad_(False)
+    if options.more_state:
+        paceline.state(best=best, average=average)
     data = torch.randint(TOKENS, (5 * GLOBAL_BATCH, 6), generator=torch.Generator().manual_seed(1))
     batches = paceline.shard(DataLoader(data, batch_size=GLOBAL_BATCH // replicas, shuffle=True))
 
@@ -110,7 +137,7 @@ def main():
         (loss / 2).backward()
         return loss
 
-    for _, batch in paceline.steps(batches, options.steps):
+    for step, batch in paceline.steps(batches, options.steps):
         first, second = batch.chunk(2)
         optimizer.zero_grad()
         with paceline.no_sync():
@@ -119,6 +146,16 @@ def main():
         optimizer.step()
         schedule.step()
         paceline.report(loss=loss)
+        if options.more_state:
+            for mean, parameter in zip(average, trained, strict=True):
+                mean.lerp_(parameter.detach(), 0.1)
+            if step == 1:
+                best["weights"] = copy.deepcopy(model.state_dict())
+    if options.more_state:
+        last = [parameter.detach().clone() for parameter in trained]
+        model.load_state_dict(best["weights"])
+        for parameter, mean, values in zip(trained, average, last, strict=True):
+            parameter.detach().add_(mean + values)
     if dist.is_initialized():
         dist.destroy_process_group()
 

@@ -19,9 +19,10 @@ def wait_for_a_checkpoint():
         time.sleep(0.05)
 
 def at_step(step, action):
+    pending = [action]  # An optimizer that wraps another calls the hook again.
     def hook(optimizer, *_):
-        if (paceline.last_step().version if paceline.last_step() else 0) + 1 == step:
-            action(optimizer)
+        if (paceline.last_step().version if paceline.last_step() else 0) + 1 == step and pending:
+            pending.pop()(optimizer)
     register_optimizer_step_pre_hook(hook)
 """
 KILL = "at_step(7, lambda _: is_first_time() and (wait_for_a_checkpoint(), send(signal.SIGKILL)))"

@@ -23,6 +23,7 @@ from paceline._torch import (
     optimizer_hooks,
     process_groups,
     profiler,
+    sharding,
     tensors,
     thread_stacks,
 )
@@ -53,6 +54,7 @@ def an_optimizer(kind=torch.optim.SGD):
         profiler.STEP_COUNTS,
         profiler.ENABLE_RECORDING,
         collective_waits.GROUPS,
+        sharding.COLLECTIVE_COUNT,
         loader_hook.LOADER_ITERATOR,
         "torch.cuda:Stream.wait_event",
         "torch.distributed.distributed_c10d:_get_default_timeout",

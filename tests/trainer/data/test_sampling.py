@@ -758,7 +758,8 @@ def test_distributed_sampler_with_wrong_rank_is_rejected(batch: bool) -> None:
         else DataLoader(numbers(40), 4, sampler=sampler)
     )
     with pytest.raises(
-        UsageError, match=r"DistributedSampler is for rank 0 of 4, but this is worker 1 of 2; pass it paceline.rank\(\)"
+        UsageError,
+        match=r"DistributedSampler is for rank 0 of 4, but this is worker 1 of 2; pass it paceline.data_parallel_rank\(\)",
     ):
         b.shard(data_loader)
 

@@ -43,6 +43,7 @@ paceline.distribute = distribute
 
 
 def script(layout, *arguments, hook=""):
+    arguments = "--more-state", *arguments
     lines = [HOOKS + hook if hook else "", "import runpy, sys", f"sys.argv[1:] = {['--layout', layout, *arguments]!r}"]
     return "\n".join([*lines, f"runpy.run_path({sharded.__file__!r}, run_name='__main__')"])
 
@@ -82,13 +83,21 @@ def test_killed_worker_ends_with_undisturbed_weights(run, undisturbed, layout):
     assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
 
 
-@pytest.mark.parametrize(("saved", "layout", "workers"), [("fsdp", "fsdp", 2), ("fsdp-tp", "fsdp", 3)])
+@pytest.mark.parametrize(
+    ("saved", "layout", "workers"), [("fsdp", "fsdp", 2), ("fsdp-tp", "fsdp", 3), ("tp", "fsdp", 2), ("fsdp", "tp", 2)]
+)
 @pytest.mark.sweep_except("fsdp-tp-fsdp-3")
 def test_checkpoint_of_four_workers_resumes_on_fewer(run, undisturbed, saved, layout, workers):
     checkpoint = undisturbed(saved).folder / FIRST_CHECKPOINT
     outcome = run(script(layout), "--resume", str(checkpoint), strategy="AllReduce", workers=workers, **SETTINGS)
     assert outcome.code == 0, outcome.output
     assert outcome.result["resumed_from"] == str(checkpoint)
+    assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
+
+
+def test_whole_model_resumes_with_the_state_of_an_inner_optimizer(run, undisturbed):
+    outcome = run(script("whole", hook=KILL), strategy="AllReduce", **SETTINGS)
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [4], outcome.output
     assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
 
 
@@ -143,7 +152,7 @@ def test_every_chunk_is_saved_once_and_by_all_workers(undisturbed):
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_export_and_torch_read_the_same_weights_as_a_whole_checkpoint_has(undisturbed, tmp_path):
-    for layout, version in (("whole", 1), ("fsdp-tp", 2)):
+    for layout, version in (("whole", 1), ("fsdp-tp", 4)):
         checkpoint = undisturbed(layout).folder / FIRST_CHECKPOINT
         assert lookup.place_of(str(checkpoint)).manifest().format == version
         assert cli.main(["checkpoint", "export", str(checkpoint), str(tmp_path / layout)]) == 0
@@ -199,6 +208,7 @@ for _ in range(6):
     outcome = run(loop, strategy="AllReduce", workers=1, **SETTINGS)
     assert cli.main(["checkpoint", "export", str(outcome.folder / FIRST_CHECKPOINT), str(tmp_path / "weights")]) == 0
     assert load_file(tmp_path / "weights")["num_batches_tracked"] == 4
+    assert lookup.place_of(str(outcome.folder / FIRST_CHECKPOINT)).manifest().format == 2
 
 
 FEATURES = """

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from paceline._torch import compat
 from paceline.backends.sharded import layout
@@ -26,13 +27,19 @@ def distribute(model):
 @pytest.mark.slow
 def test_mistakes_in_a_script_are_refused(run):
     script = """
+from torch.distributed.checkpoint.state_dict import get_state_dict
 mesh = init_device_mesh("cpu", (2,))
+model = fully_shard(nn.Linear(3, 3), mesh=mesh)
+get_state_dict(model, torch.optim.Adam(model.parameters()))  # Its empty step is no mistake.
 with torch.device("meta"), refused("weight is on the meta device.*to_empty"):
     distribute(fully_shard(nn.Linear(3, 3), mesh=mesh))
 with refused("create the optimizer after fully_shard"):
     model = nn.Linear(3, 3)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     paceline.distribute(fully_shard(model, mesh=mesh), optimizer)
+with refused(r"call model.reshard\\(\\)"), torch.no_grad():
+    model(torch.ones(2, 3))
+    distribute(model)
 with refused("sharded over 1 of the 2 workers"):
     distribute(fully_shard(nn.Linear(3, 3), mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("a", "b"))["b"]))
 batches = paceline.shard([torch.ones(2, 3)] * 4)
@@ -43,20 +50,36 @@ model = fully_shard(nn.Linear(3, 3), mesh=mesh)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with torch.no_grad():
     model(torch.ones(2, 3))  # This leaves whole parameters in the model.
+model.adapter = nn.Linear(3, 3)
 paceline.distribute(model, optimizer)
 with refused("either all sharded or all whole"):
     distribute(nn.Linear(3, 3))
 with refused("a DTensor cannot be saved"):
-    paceline.state(best={"weights": model.state_dict()})
+    paceline.state(best={"pending sum": model.weight.sum()})
+share = paceline.shard([torch.ones(2, 3)] * (1 + 2 * paceline.rank()), presharded=True)
+if paceline.rank() == 0:
+    assert len(list(share)) == 1, "one worker alone may read its share"
+with torch.no_grad():
+    teacher = fully_shard(nn.Linear(3, 3), mesh=mesh, reshard_after_forward=True)
+    assert len([teacher(x) for x in share]) == 3
 with paceline.no_sync():
     model(torch.ones(2, 3)).sum().backward()
 with refused("ran inside paceline.no_sync"):
     optimizer.step()
 model(torch.ones(2, 3)).sum().backward()
 optimizer.step()
+
+with torch.no_grad():  # As in merging an adapter, here into gathered parameters.
+    model(torch.ones(2, 3))
+    model.weight.fill_(7)
+del model.adapter
 """
     outcome = run(START + script, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
+    assert "which count twice in an evaluation" in outcome.output
+    saved = load_file(outcome.folder / "weights.safetensors")
+    assert saved.keys() == {"weight", "bias"}
+    assert saved["weight"].eq(7).all()
 
 
 @pytest.mark.slow
