@@ -50,6 +50,12 @@ DONE = "all workers have finished their scripts"
         ({"loss_not_finite": {"worker": "x", "step": 7, "value": "nan"}}, DONE),
         ({"loss_not_finite": {"worker": 1, "step": 7, "value": ["nan"]}, "weights_not_finite": 5}, DONE),
         ({"weights_not_finite": "a\n" + "b" * 1000}, f"{DONE}; the weights are not finite: a{'b' * 98}"),
+        (
+            {"skipped_updates": 30, "checkpoint": {"failed": 1, "error": "disk full"}},
+            f"{DONE}; 30 updates were skipped, because gradients were not finite or overflowed; "
+            "1 checkpoint could not be saved: disk full",
+        ),
+        ({"skipped_updates": "all", "checkpoint": {"failed": -1}}, DONE),
         ("no mapping", DONE),
     ],
 )

@@ -2742,6 +2742,9 @@ spec:
               progress:
                 type: string
                 description: Percentage of steps completed.
+              skippedUpdates:
+                type: integer
+                description: Updates of this attempt that were skipped for non-finite gradients, if any.
               loss:
                 type: number
                 description: Latest loss, averaged over all workers.

@@ -40,12 +40,12 @@ def complete(observed: Observed) -> Decision:
     if saves and (missing := failure_policy.check_missing(observed)) is not None:
         return missing
     if not late or (observed.awaits_rejoin and seconds_since_last_worker(observed) >= REJOIN_SECONDS):
-        non_finite = training_answer.not_finite(observed.current)
+        caveats = training_answer.caveats(observed.current)
         return finish(
             observed,
             "Succeeded",
             "TrainingSucceeded",
-            "; ".join(["all workers have finished their scripts", *non_finite]),
+            "; ".join(["all workers have finished their scripts", *caveats]),
         )
     may_save = observed.state.joined or observed.replaceable is None
     limit = SAVING_SECONDS if may_save else UNJOINED_SECONDS

@@ -231,7 +231,17 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "workers": _count([p for p in pods if p.is_worker], workers, observed.ended_workers),
         "servers": _count([p for p in pods if not p.is_worker], len(pods_of(observed.spec)) - workers),
     }
-    kept = ("step", "totalSteps", "progress", "loss", "reported", "findings", "slowestWorker", "lastStepTime")
+    kept = (
+        "step",
+        "totalSteps",
+        "progress",
+        "skippedUpdates",
+        "loss",
+        "reported",
+        "findings",
+        "slowestWorker",
+        "lastStepTime",
+    )
     fresh = observed.state.attempt == before.get("attempt", 0)
     if progress is None or progress.step is None:
         return out | {k: before[k] for k in kept if k in before and fresh}
@@ -242,6 +252,7 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "step": progress.step,
         "totalSteps": total,
         "progress": f"{progress.step / total:.0%}" if total else None,
+        "skippedUpdates": progress.skipped_updates or None,
         "loss": progress.loss,
         "reported": dict(progress.reported or {}) or None,
         "findings": [_finding(finding) for finding in progress.findings] or None,

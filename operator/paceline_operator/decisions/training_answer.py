@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from paceline_core import finiteness, modes
+from paceline_core import finiteness, modes, shortfalls
 from paceline_core.advice import Advice
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, names
 from paceline_core.goodput import Loss
@@ -103,6 +103,7 @@ class TrainingProgress:
     hung: frozenset[int] = frozenset()  # Ranks that cause the stall.
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
     findings: tuple[FindingReport, ...] = ()  # Older trainers report none.
+    skipped_updates: int = 0  # In this attempt. Older trainers report none.
 
     @property
     def slowest_rank(self) -> int | None:
@@ -143,6 +144,7 @@ class TrainingProgress:
             stall=_stall(status.get("stall")),
             hung=_hung(status.get("stall"), len(workers)),
             gpu_unused=_name_or_none(status.get("gpu_unused")),
+            skipped_updates=_skipped_updates(status),
         )
 
     @classmethod
@@ -161,6 +163,7 @@ class TrainingProgress:
             time_spent=TimeSpent(_spent(summary.get("goodput")), step, None),
             done=_ranks(summary.get("done"), world_size),
             gpu_unused=_name_or_none(summary.get("gpu_unused")),
+            skipped_updates=_skipped_updates(summary),
         )
 
 
@@ -206,8 +209,8 @@ def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointReport | None:
     return _checkpoint((summary if isinstance(summary, Mapping) else details).get("checkpoint"))
 
 
-def not_finite(pods: Sequence[Pod]) -> list[str]:
-    """Return messages about a non-finite loss or weights that shard 0 or the coordinator reported."""
+def caveats(pods: Sequence[Pod]) -> list[str]:
+    """Return what shard 0 or the coordinator reported about non-finite values, skipped updates and failed saves."""
     summary = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     if not isinstance(summary, Mapping):
         return []
@@ -221,7 +224,12 @@ def not_finite(pods: Sequence[Pod]) -> list[str]:
         pass  # Paceline did not write this.
     if isinstance(weights, str):
         messages.append(finiteness.of_weights("".join(c for c in weights[:NAME_LENGTH] if c.isprintable())))
-    return messages
+    saves = _checkpoint(summary.get("checkpoint")) or CheckpointReport()
+    return messages + shortfalls.describe(_skipped_updates(summary), saves.failed, saves.error)
+
+
+def _skipped_updates(report: Mapping[str, Any]) -> int:
+    return int(_figure(report.get("skipped_updates"), MAX_COUNT) or 0)
 
 
 def _count(value: Any) -> int:

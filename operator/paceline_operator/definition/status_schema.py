@@ -73,6 +73,7 @@ def _figures() -> dict[str, Schema]:
         "step": _of("integer", "Steps completed by every worker."),
         "totalSteps": _of("integer", "Total steps per worker, if the script reports it."),
         "progress": _of("string", "Percentage of steps completed."),
+        "skippedUpdates": _of("integer", "Updates of this attempt that were skipped for non-finite gradients, if any."),
         "loss": _of("number", "Latest loss, averaged over all workers."),
         "reported": _map("Values that the script reported.", _of("number", "A value.")),
         "findings": _list("The most costly causes of lost time in recent steps, or finally in all steps.", finding),

@@ -297,6 +297,8 @@ def test_next_checkpoint_succeeds_after_failed_part(run: Run) -> None:
     outcome = run(LIMITED, **RING, checkpoint={"everySteps": 2, "keep": 99})
     assert outcome.code == 0, outcome.output
     assert "a checkpoint could not be saved, and the training continues: worker-1: " in outcome.output
+    assert outcome.result["failed_saves"] > 0
+    assert "could not be saved" in outcome.output.partition("Succeeded in")[2]
     assert "File too large" in outcome.output
     kept = checkpoint_folder.complete(outcome.folder / "checkpoints")
     assert kept

@@ -106,6 +106,9 @@ def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value
     assert re.search("worker-1: the gradient of [01].(weight|bias) is not finite at step 17\n", outcome.output)
     assert outcome.result["gradients_not_finite"] == {"worker-1": 3}
     assert "worker-1: gradients were not finite in 3 steps, whose updates were skipped\n" in outcome.output
+    if strategy in ("Synchronous", "AllReduce"):
+        assert (outcome.result["applied_updates"], outcome.result["skipped_updates"]) == (27, 3)
+        assert "3 updates were skipped" in outcome.output.partition("Succeeded in")[2]
 
 
 @pytest.mark.slow

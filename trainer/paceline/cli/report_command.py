@@ -125,6 +125,7 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
         sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
     if facts.status:
         sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
+        sentences += facts.status.shortfalls
         sentences += [quarantine.message for quarantine in facts.status.quarantined]
     return [formatting.sentence(text) for text in sentences]
 
@@ -152,7 +153,7 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
     status = facts.status
     if status is None:
         return [("steps", str(sum(worker.steps for worker in facts.steps.workers.values())))]
-    tiles = [("updates", f"{status.version:,}")]
+    tiles = [("updates", f"{status.updates:,}")]
     if facts.steps.seconds > 0:
         updates = max(0, status.version - facts.steps.before)
         tiles.append(("updates per second", f"{updates / facts.steps.seconds:.1f}"))

@@ -107,7 +107,7 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
         yield Text(_progress(status, ended))
         yield from _findings(status, ended)
     non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
-    for line in (*non_finite, *(quarantine.message for quarantine in status.quarantined)):
+    for line in (*non_finite, *status.shortfalls, *(quarantine.message for quarantine in status.quarantined)):
         yield Text(line, style="bold yellow")
     if any(w.rejected for w in status.workers):
         yield Text(formatting.rejections(status))
@@ -122,7 +122,7 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
 
 
 def _progress(status: Status, ended: bool) -> str:
-    parts = [formatting.steps(status), f"{status.version} updates"]
+    parts = [formatting.steps(status), f"{status.updates} updates"]
     if status.is_stalled and not ended:
         parts.append("none in the last seconds")
     if status.eta_seconds and not ended:

@@ -33,6 +33,10 @@ NO_UPDATE = (
     "the training applied no update, so its weights are the initial ones; call step() on the optimizer that you "
     "passed to paceline.distribute(), and do not replace it with a new one"
 )
+ALL_SKIPPED = (
+    "the training applied no update%s, because all %d had gradients that were not finite; check the inputs, the "
+    "loss, and the initial values of parameters and buffers, which to_empty() leaves undefined"
+)
 log = logging.getLogger("paceline")
 
 
@@ -77,8 +81,8 @@ class ServerShell(ABC):
                 self.plane.poll_absence()
                 self.stalls.poll()
                 self.membership.rest(TICK_SECONDS)
-            if self.first and self._has_trained_nothing():
-                script_warnings.warn(NO_UPDATE)
+            if self.first and not self.termination:
+                self._warn_if_untrained()
             if restored := self.checkpoints.restored:  # No update follows a checkpoint of the last step.
                 self.statistics.reached(restored.manifest.step)
         finally:
@@ -93,10 +97,14 @@ class ServerShell(ABC):
             web.shutdown()
             web.server_close()
 
-    def _has_trained_nothing(self) -> bool:
-        """Return True if the scripts have ended, and neither this attempt nor a restored one has made an update."""
+    def _warn_if_untrained(self) -> None:
+        """Warn if this attempt has skipped all its updates, or if neither it nor a restored one has made any."""
+        statistics = self.statistics
         is_continued = self.checkpoints.restored is not None or self.launch.in_place
-        return not (self.statistics.version or self.plane.native or is_continued or self.termination)
+        if statistics.skipped_updates and not any(worker.applied for worker in statistics.workers.values()):
+            script_warnings.warn(ALL_SKIPPED, " since it resumed" if is_continued else "", statistics.skipped_updates)
+        elif not (statistics.version or self.plane.native or is_continued):
+            script_warnings.warn(NO_UPDATE)
 
     def _live_status(self) -> dict[str, Any]:
         return status.current(self.plane) | {"stall": self.stalls.current}

@@ -62,6 +62,7 @@ def summary(plane: ControlPlane) -> dict[str, Any]:
     return {
         "step": max(worker["step"] for worker in workers),
         "version": status["version"],
+        "skipped_updates": status["skipped_updates"],
         "loss": statistics.fmean(losses) if losses else None,
         "reported": dict([item for worker in workers for item in worker["reported"].items()][:REPORTED]),
         "findings": [_brief(finding) for finding in status["overall_findings"][:FINDINGS]],

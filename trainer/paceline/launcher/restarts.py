@@ -75,6 +75,7 @@ class RunHistory:
         self._counted = 0  # Restarts that count against the limit.
         # (total, productive, lost by reason) seconds of each earlier attempt.
         self._spent: list[tuple[float, float, dict[str, float]]] = []
+        self._shortfalls = {"skipped_updates": 0, "failed_saves": 0}  # Of earlier attempts and coordinators.
 
     def observe(self, status: Mapping[str, Any] | None) -> None:
         """Learn from a status what kind of script runs. A replacement coordinator does not know."""
@@ -163,10 +164,18 @@ class RunHistory:
         failed = [worker for worker in workers if worker.code() and not (killed(worker) and self._replaces_alone)]
         return lost and not failed and any(worker.code() is None for worker in workers) and self._may_restart()
 
+    def shortfalls(self, status: Mapping[str, Any]) -> dict[str, int]:
+        """Return the skipped updates and the failed saves of the whole run, given the current attempt's status."""
+        return {
+            "skipped_updates": self._shortfalls["skipped_updates"] + status.get("skipped_updates", 0),
+            "failed_saves": self._shortfalls["failed_saves"] + (status.get("checkpoint") or {}).get("failed", 0),
+        }
+
     def account(self, status: Mapping[str, Any] | None) -> float:
         """Record the goodput of a coordinator that is being replaced. Return the Unix time accounted for so far."""
         if status is not None:
             self._account(status, int(status["version"]))
+            self._shortfalls = self.shortfalls(status)
         return self.started.timestamp() + sum(seconds for seconds, _, _ in self._spent)
 
     def replaced(self, replica: Replica) -> str:
@@ -217,6 +226,7 @@ class RunHistory:
         step = self.request.resumed_step
         count = self._record(Restart(failure["replica"], failure["message"], False, step, self.seconds()), counted)
         self._account(status, step or 0)
+        self._shortfalls = self.shortfalls(status or {})
         retry_on_full_disk(
             lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over
         )

@@ -93,7 +93,7 @@ def figures(runs: Sequence[ComparedRun]) -> Section:
         ("result", [run.phase for run in runs]),
         ("update", [run.kind for run in runs]),
         ("time", [formatting.duration(run.seconds) for run in runs]),
-        ("updates", [f"{run.facts.status.version:,}" if run.facts.status else "" for run in runs]),
+        ("updates", [f"{run.facts.status.updates:,}" if run.facts.status else "" for run in runs]),
         ("batches per second", [f"{run.rate:.1f}" if run.rate else "" for run in runs]),
         ("step time", [formatting.duration(_step(run)) for run in runs]),
         ("final loss", [formatting.figure(run.last_loss) if run.losses or run.has_diverged else "" for run in runs]),

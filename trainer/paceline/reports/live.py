@@ -94,7 +94,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
         sentences.append("no update yet")
     if status.version and len(sentences) == 1:
         sentences.append(formatting.nobody(status.strategy, len(status.workers), status.rounds))
-    return sentences + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+    return sentences + status.shortfalls + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
 
 
 def _tone(status: Status) -> str:
@@ -107,7 +107,7 @@ def _tone(status: Status) -> str:
 
 def _tiles(status: Status) -> Iterator[tuple[str, Any]]:
     """Yield the headline figures as (label, value)."""
-    yield "updates", f"{status.version:,}"
+    yield "updates", f"{status.updates:,}"
     if status.updates_a_second is not None:
         yield "updates per second", f"{status.updates_a_second:.3g}"
     if samples := sum(w.samples_a_second or 0.0 for w in status.workers if w.state == "training"):

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from paceline.terminal.text import printable
-from paceline_core import modes
+from paceline_core import modes, shortfalls
 from paceline_core.errors import SpecError
 
 MAX_ROWS = 40  # Maximum rows in the worker table.
@@ -95,6 +95,8 @@ class CheckpointAnswer(Answer):
     """The checkpoint status of a training."""
 
     step: Count | None = None  # The step of the newest checkpoint; None if there is none.
+    failed: Count = 0
+    error: Message | None = None  # Why the latest save failed.
 
 
 class WorkerAnswer(Answer):
@@ -140,6 +142,8 @@ class Status(Answer):
     topology: Clean = ""
     strategy: Clean
     version: Count = 0
+    applied_updates: Count | None = None  # Older trainers do not report it.
+    skipped_updates: Count = 0
     updates_a_second: NumberOrNone = None  # The current rate.
     finished: bool = False
     uptime_seconds: Number = 0.0
@@ -156,6 +160,17 @@ class Status(Answer):
     weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
     quarantined: tuple[QuarantineAnswer, ...] = Field(default=(), max_length=MAX_NAMES)  # Oldest first.
     stall: StallAnswer | None = None
+
+    @property
+    def updates(self) -> int:
+        """Return the number of updates that changed the weights."""
+        return self.version if self.applied_updates is None else self.applied_updates
+
+    @property
+    def shortfalls(self) -> list[str]:
+        """Return messages about skipped updates and failed saves."""
+        saves = self.checkpoint or CheckpointAnswer()
+        return shortfalls.describe(self.skipped_updates, saves.failed, saves.error)
 
     @property
     def rounds(self) -> int:

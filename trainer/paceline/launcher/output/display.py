@@ -19,6 +19,7 @@ from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import own_command, printable
+from paceline_core import shortfalls
 from paceline_core.errors import SpecError
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
@@ -216,7 +217,7 @@ def _shown(text: str) -> str:
 
 def title(status: Status, final: bool = False) -> str:
     """Return the title of the worker table."""
-    parts = [f"{status.training}: {status.strategy}", f"{status.version} updates"]
+    parts = [f"{status.training}: {status.strategy}", f"{status.updates} updates"]
     if status.updates_a_second is not None and not final:
         parts[-1] += f", {status.updates_a_second:.3g} per second"
     losses = [w.loss for w in status.workers if w.loss is not None]
@@ -257,6 +258,9 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     non_finite = result.get("loss_not_finite")
     loss = OddLossAnswer.model_validate(non_finite) if non_finite else None
     lines += formatting.not_finite(loss, result.get("weights_not_finite"))
+    lines += shortfalls.describe(
+        result.get("skipped_updates", 0), result.get("failed_saves", 0), result.get("save_error")
+    )
     lines += [entry["message"] for entry in result.get("quarantined") or ()]
     lines += [f"warning: {message}" for message in result.get("warnings", ())]
     findings = [FindingAnswer.model_validate(finding) for finding in result.get("findings", ())]

@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 from paceline.telemetry.reported_step import ReportedStep
 from paceline.telemetry.server.same_loss import MAX_OPEN
 from paceline_core.diagnosis.measurements import Work
+from paceline_core.finiteness import NONFINITE
 
 # Steps that wait for a worker's report: as many as hold this many entries, but enough for a few reporting periods.
 OPEN_ENTRIES = 200_000
@@ -37,6 +38,7 @@ class MatchedStep(NamedTuple):
     work: Mapping[int, Work]
     is_typical: bool  # It includes neither a process's start-up nor a change of the members.
     waits: Mapping[int, float] = {}  # The seconds of each worker's `wait` phase.
+    is_skipped: bool = False  # Its gradients were not finite, so it changed no weights.
 
 
 class LockstepMatching:
@@ -64,7 +66,7 @@ class LockstepMatching:
             entries = self._open.setdefault(row.step, {})
             entries[worker] = row.work(), row.phases.get("wait", 0.0), row.is_warm_up
             if len(entries) + len(left_out - entries.keys() if left_out else ()) >= self._world_size:
-                matched.append(self._complete(row.step))
+                matched.append(self._complete(row.step)._replace(is_skipped=row.reason == NONFINITE))
             elif len(self._open) > self._max_open:
                 del self._open[next(iter(self._open))]
         return matched

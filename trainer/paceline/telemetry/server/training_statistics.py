@@ -20,6 +20,7 @@ from paceline.telemetry.server.worker_statistics import WorkerStatistics, new_wo
 from paceline.terminal import script_warnings
 from paceline_core.attribution import Lags, Round, Tally, by_arrival, by_wait
 from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.finiteness import NONFINITE
 from paceline_core.launch import Launch
 
 ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodput.
@@ -74,6 +75,13 @@ class TrainingStatistics:
         for worker, step in self._log.reached.items():
             self.workers[worker].resumed(step)
         self.version = min(stats.step for stats in self.workers.values())  # The number of updates.
+        self.skipped_updates = 0
+        self._skipped_in_version = 0  # With servers, `version` passes a skipped update only with the next applied one.
+
+    @property
+    def applied_updates(self) -> int:
+        """Return the number of updates, without those that this process knows to be skipped."""
+        return max(0, self.version - self._skipped_in_version)
 
     def absent(self, workers: Set[int]) -> None:
         """Record the disconnected workers. One that all others wait for costs their time, and is not counted absent."""
@@ -105,6 +113,7 @@ class TrainingStatistics:
         """Record an update. `arrivals` has the pushes' arrival times (time.monotonic) if all workers took part."""
         with self._lock:
             self.version = version
+            self._skipped_in_version = self.skipped_updates
             for worker, delay in delays.items():
                 self._count_applied(worker)
                 self._delayed(worker, delay)
@@ -117,6 +126,11 @@ class TrainingStatistics:
                 if before:
                     self._round(by_arrival(arrivals, before, now))
             self._account(time.monotonic())
+
+    def skipped(self) -> None:
+        """Record an update that the servers skip, because its gradients are not finite."""
+        with self._lock:
+            self.skipped_updates += 1
 
     def rejected(self, worker: int, reason: str, delay: int) -> None:
         """Record a rejected push."""
@@ -166,6 +180,7 @@ class TrainingStatistics:
         ranks = range(len(self.workers))
         with self._lock:
             version = self.version
+            updates = {"applied_updates": self.applied_updates, "skipped_updates": self.skipped_updates}
             recent_lags = self.lags.recent.copy()
             all_lags = self.lags.whole.copy()
             goodput = self._time.goodput.to_json()
@@ -184,6 +199,7 @@ class TrainingStatistics:
             entries.append(entry | stats.to_json() | {"verdicts": names, "cause": cause})
         return {
             "version": version,
+            **updates,
             "goodput": goodput,
             "workers": entries,
             **diagnosis,
@@ -240,8 +256,13 @@ class TrainingStatistics:
         self._metrics.set(metrics.VERSION, self.version)
         if len(step.waits) > 1:
             self._round(by_wait(step.waits, statistics.median(work.wall for work in step.work.values()), now))
+        self.skipped_updates += step.is_skipped
+        self._skipped_in_version = self.skipped_updates
         for rank in step.waits:
-            self._count_applied(rank)
+            if step.is_skipped:
+                self.workers[rank].rejected[NONFINITE] += 1
+            else:
+                self._count_applied(rank)
         self._account(now)
 
     def _account(self, now: float) -> None:

@@ -41,11 +41,15 @@ class UpdateCounter:
     def _count_applied(self, group: int, action: Apply, arrivals: Mapping[int, float]) -> None:
         delays = {push.worker: action.version - 1 - push.version for push in action.pushes}
         steps = {push.worker: push.step for push in action.pushes}
+        applicable = [self._executors[group].pushes[worker].applicable for worker in delays]
         if self._knobs.local is not None:
+            if not any(applicable):
+                self._statistics.skipped()
             self._count_merged(group, action.version, delays, steps)
             return
         self._count_not_finite(group, steps)
-        if not all(self._executors[group].pushes[worker].applicable for worker in delays):
+        if not all(applicable):
+            self._statistics.skipped()
             for worker, delay in delays.items():
                 self._statistics.rejected(worker, NONFINITE, delay)
             return
