@@ -8,23 +8,11 @@ import json
 import pytest
 
 from tests.support.runs import manifest
+from tests.support.trainer.accelerate_on_cpus import ALLOW_CPUS
 from tests.support.trainer.sharded import HOOKS, KILL
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # A test makes up to three runs.
 SETTINGS = {"checkpoint": {"everySteps": 4}}
-ALLOW_CPUS = """
-import accelerate, torch
-from accelerate.state import AcceleratorState, PartialState
-
-def init(self, *arguments, original=AcceleratorState.__init__, **keywords):
-    original(self, *arguments, **keywords)
-    if keywords.get("fsdp_plugin") is not None:
-        self.fsdp_plugin = keywords["fsdp_plugin"]
-        self.distributed_type = PartialState._shared_state["distributed_type"] = accelerate.DistributedType.FSDP
-
-AcceleratorState.__init__ = init
-torch.manual_seed(0)
-"""
 TRAINER = """
 from paceline.integrations.transformers import Trainer
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
@@ -63,12 +51,11 @@ for _ in paceline.epochs(loader, 3):
 HSDP = "parallelism_config=accelerate.ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)"
 SCRIPTS = {
     "trainer": (TRAINER, 2),
-    "accelerate": (ACCELERATE, 2),
     "accelerate-hsdp": (ACCELERATE.replace("parallelism_config=None", HSDP), 4),
 }
 
 
-@pytest.mark.sweep_except("accelerate")
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_killed_framework_resumes_its_sharded_model_exactly(run, reference, name):
     script, workers = SCRIPTS[name]

@@ -61,6 +61,9 @@ class Accelerator(AcceleratorWithoutDDP):
         prepared = super().prepare(*(objects[index] for index in order), device_placement=placements)
         if self.is_fsdp2:  # Accelerate shards the model, and replaces the optimizer's parameters, last.
             for optimizer in (each for each in objects if _is_new_optimizer(each)):
+                for replaced in optimizer.state.keys() - set(trained_parameters(optimizer)):
+                    if isinstance(replaced, torch.Tensor):  # Adagrad creates its state in its constructor.
+                        del optimizer.state[replaced]
                 self._distribute(optimizer)
         self._include_other_models()
         return prepared if len(objects) == 1 else tuple(prepared[order.index(index)] for index in range(len(objects)))

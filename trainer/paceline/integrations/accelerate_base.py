@@ -20,6 +20,10 @@ UNSUPPORTED = (
     "paceline.integrations supports whole models and FSDP2, but not {}; set FSDP's version to 2 and use only "
     f"data parallelism, or run the unmodified script with topology {WITHOUT_SERVERS}"
 )
+NOT_DATA_PARALLEL = (
+    f"{UNSUPPORTED.format('this parallelism_config')}. To get checkpoints of a tensor-parallel model, "
+    f"{environment.PLAIN_LOOP}"
+)
 
 environment.only_on_local_main(accelerate.PartialState, "is_local_main_process")
 
@@ -40,13 +44,15 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
             raise UsageError(UNSUPPORTED.format("FSDP1" if kind == "FSDP" else kind))
         config = self.parallelism_config
         if config is not None and not (self.is_fsdp2 and config.non_data_parallel_size == 1):
-            raise UsageError(UNSUPPORTED.format("this parallelism_config"))
+            raise UsageError(NOT_DATA_PARALLEL)
         if self.is_fsdp2:
             environment.connect_workers()
 
     def prepare_model(self, model: Any, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
         """Prepare a model without wrapping it in DistributedDataParallel, which is all that evaluation mode omits."""
         del evaluation_mode
+        if not self.is_fsdp2 and (self.device_placement if device_placement is None else device_placement):
+            environment.check_movable(model)
         return super().prepare_model(model, device_placement, evaluation_mode=True)
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
@@ -77,7 +83,12 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
 
 
 def connect_for_mesh(parallelism_config: object | None) -> None:
-    """Connect the workers if the next Accelerator will create a device mesh, which needs torch's own groups."""
+    """Connect the workers if the next Accelerator will create a device mesh, which needs torch's own groups.
+
+    Raises UsageError for any parallelism besides that of data.
+    """
+    if getattr(parallelism_config, "non_data_parallel_size", 1) > 1:
+        raise UsageError(NOT_DATA_PARALLEL)
     if parallelism_config is not None or os.environ.get("ACCELERATE_USE_PARALLELISM_CONFIG", "").lower() == "true":
         environment.connect_workers()
 

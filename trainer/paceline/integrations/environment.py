@@ -11,12 +11,14 @@ from paceline import _launch, _training, local_rank
 from paceline._torch.device import GLOO, collective_backend
 from paceline.backends.sharded.setup import NEEDS_RING
 from paceline.control.collectives import store_group
+from paceline.model.embeddings import sparse_embeddings
 from paceline_core.devices import CUDA_DEVICES, POD_DEVICES
 from paceline_core.errors import UsageError
 
 if TYPE_CHECKING:
     from paceline.worker.training import Training
 
+PLAIN_LOOP = "train it in a plain loop with paceline.distribute()"
 LOOPBACK = "127.0.0.1"
 
 
@@ -83,6 +85,16 @@ def prepare_for_accelerate() -> None:
     os.environ.setdefault("MASTER_ADDR", LOOPBACK)  # Accelerate requires it, but nothing connects to it.
     if not devices:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # Otherwise Accelerate trains alone on a CPU.
+
+
+def check_movable(model: torch.nn.Module) -> None:
+    """Raise UsageError for a table on the meta device, where a framework is about to fail to move the model."""
+    for name, module in sparse_embeddings(model).items():
+        if type(module.weight) is torch.nn.Parameter and module.weight.is_meta:
+            raise UsageError(
+                f"{name} is on the meta device, but the framework moves and saves whole models; create the table with "
+                f"values, or {PLAIN_LOOP}"
+            )
 
 
 def only_on_local_main(owner: type, *names: str) -> None:

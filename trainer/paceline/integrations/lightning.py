@@ -146,6 +146,12 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
         self._loss = StepLoss(environment.training(), self.optimizers[0])
         self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin)
 
+    def on_exception(self, exception: BaseException) -> None:
+        """Explain the failure to move a table on the meta device. Until then, a hook may still give it values."""
+        if isinstance(exception, NotImplementedError) and self.lightning_module is not None:
+            environment.check_movable(self.lightning_module)
+        super().on_exception(exception)
+
     def on_train_end(self) -> None:
         """Leave the Trainer's callbacks as they were."""
         if self._progress is not None:

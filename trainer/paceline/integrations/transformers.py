@@ -90,6 +90,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             environment.training().report(metrics)
         super().log(logs, *arguments, **keywords)
 
+    def _move_model_to_device(self, model: torch.nn.Module, device: torch.device) -> None:
+        if environment.is_worker():
+            environment.check_movable(model)
+        super()._move_model_to_device(model, device)
+
     def _init_training_state(
         self, max_steps: int, steps_per_epoch: int, epochs: int, resume_from_checkpoint: str | None, trial: Any
     ) -> Any:

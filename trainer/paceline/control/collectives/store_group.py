@@ -24,6 +24,10 @@ NO_GROUPS = (
     "a script that imports paceline.integrations cannot create process groups of its own; use the default group, or "
     f"run the unmodified script with topology {WITHOUT_SERVERS}"
 )
+NO_MESH = (
+    "paceline.integrations shards a model only through the FSDP2 settings of Trainer and Accelerate; use those, or "
+    "train it in a plain loop with paceline.distribute()"
+)
 REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "SUM": lambda values: values.sum(0),
     "AVG": lambda values: values.sum(0) / len(values),
@@ -61,6 +65,11 @@ class StoreGroup(dist.ProcessGroup):
     def getBackendName(self) -> str:  # noqa: N802
         """Return the name under which the backend is registered."""
         return BACKEND
+
+    @property
+    def group_name(self) -> str:
+        """Raise UsageError. A DeviceMesh asks for the name, by which it would use the group for large tensors."""
+        raise UsageError(NO_MESH)
 
     def barrier(self, opts: Any = None) -> Any:
         """Wait for all workers."""
