@@ -67,7 +67,7 @@ class StoreGroup(dist.ProcessGroup):
         return BACKEND
 
     @property
-    def group_name(self) -> str:
+    def group_name(self) -> NoReturn:
         """Raise UsageError. A DeviceMesh asks for the name, by which it would use the group for large tensors."""
         raise UsageError(NO_MESH)
 
