@@ -39,10 +39,9 @@ class OwnProcess:
     def __bool__(self) -> bool:
         return os.getpid() == self._number
 
-    def check(self, what: str) -> None:
-        """Raise UsageError in a forked process. `what` names the call."""
+    def check(self, what: str, copy: str = "a copy of the model that was made before paceline.distribute()") -> None:
+        """Raise UsageError in a forked process. `what` names the call, and `copy` a model on which it works."""
         if not self:
             raise UsageError(
-                f"{what} was called in a forked process; call it in the process that joined the training, or on a "
-                "copy of the model that was made before paceline.distribute()"
+                f"{what} was called in a forked process; call it in the process that joined the training, or on {copy}"
             )

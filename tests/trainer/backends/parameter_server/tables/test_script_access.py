@@ -14,6 +14,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.checkpoint import checkpoint
 
 import paceline
+from paceline.control.own_process import OwnProcess
 from paceline.optim import RowWiseAdagrad
 from paceline_core.errors import UsageError
 from paceline_core.launch import Role
@@ -227,6 +228,27 @@ def test_refused_uses_name_the_cure_and_leave_the_server_intact(distribute):
         with pytest.raises(UsageError, match=message):
             use(table, optimizer)
     assert torch.equal(table.weight.detach(), new_table().weight)
+
+
+def test_lookup_in_a_forked_process_names_a_copy_with_the_trained_rows(distribute, monkeypatch):
+    table = new_table()
+    optimizer = distribute(table)
+    table(IDS).sum().backward()
+    optimizer.step()
+    trained = table(IDS).clone()
+    copied = copy.deepcopy(table)
+    with monkeypatch.context() as forked:
+        forked.setattr(OwnProcess, "__bool__", lambda _: False)
+        assert torch.equal(copied(IDS), trained)
+        with pytest.raises(UsageError, match=r"copy\.deepcopy\(model\) that is made just before the fork"):
+            table(IDS).sum()
+
+
+def test_new_optimizer_in_each_epoch_is_refused_with_the_cure(distribute):
+    table = new_table()
+    distribute(table).step()
+    with pytest.raises(UsageError, match="create one before the loop"):
+        distribute(table)
 
 
 def tied():

@@ -281,6 +281,7 @@ class ServerSession(TrainingBackend, Generic[E]):
             if parameter in already_trained:
                 raise UsageError(
                     f"{name} is trained by two optimizers, but parameter servers allow only one; remove it from one of "
-                    f"them, or use topology {WITHOUT_SERVERS}"
+                    f"them, or use topology {WITHOUT_SERVERS}. If the script creates an optimizer in each epoch, "
+                    "create one before the loop instead"
                 )
             seen.add(parameter)

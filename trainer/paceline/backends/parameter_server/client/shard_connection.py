@@ -135,7 +135,10 @@ class ShardConnection:
 
     def pull(self, job: PullJob) -> None:
         """Queue a request for rows of embedding tables."""
-        self._own.check("a lookup in a table on the servers")
+        self._own.check(
+            "a lookup in a table on the servers",
+            "a copy.deepcopy(model) that is made just before the fork, which needs tables without device='meta'",
+        )
         if not self._thread.is_alive():
             raise UsageError(
                 "a table's rows cannot be read after the worker has left; read them before the script ends"
