@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from torch.optim.lr_scheduler import ExponentialLR
 
 from paceline.recovery.learning_rates import warn_if_overridden
 from paceline.recovery.resume import EPOCHS_REPEAT
@@ -59,6 +60,26 @@ def test_changed_learning_rate_after_resume_is_reported(
     train(Script(0, {}, whole.states[3], ()))
     assert caplog.text.count("learning rate") == bool(warning)
     assert warning in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+@pytest.mark.parametrize("overwrites", [False, True])
+def test_scheduler_that_steps_first_warns_only_if_overwritten(
+    overwrites: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def train(script: Script) -> None:
+        scheduler = ExponentialLR(script.optimizer, 0.5)
+        script.state(scheduler=scheduler)
+        for count, (x,) in enumerate(script.shard(shuffled(60)), start=1):
+            scheduler.step()
+            if overwrites:
+                script.optimizer.param_groups[0]["lr"] = 1 / count
+            script.step(x)
+
+    whole = Script(0, {}, b"", (3,))
+    train(whole)
+    train(Script(0, {}, whole.states[3], ()))
+    assert caplog.text.count("learning rate") == overwrites
 
 
 def test_learning_rate_overridden_by_checkpoint_is_reported(caplog: pytest.LogCaptureFixture) -> None:

@@ -274,12 +274,15 @@ class Resume:
             script_warnings.warn("the checkpoint has a state for %s, which was not passed to paceline.state()", name)
 
     def _apply(self, snapshot: WorkerSnapshot) -> None:
-        self._script.load(self._host.load_own_parts(snapshot))
+        states = self._host.load_own_parts(snapshot)
+        self._script.load(states)
         if not self._script.may_hold_schedule() and self._learning_rate_differs(snapshot):
             script_warnings.warn(SCHEDULE)
         elif self._loop.data_sets.rank == 0 and any(snapshot.steps):
             # A scheduler that restarts overwrites the restored rate only after the first step.
-            self._learning_rates = LearningRateCheck(snapshot.param_groups, 1 if self._script.has_scheduler() else 2)
+            steps = 1 if self._script.has_scheduler() else 2
+            restored = [value for name, value in self._script.objects.items() if name in states]
+            self._learning_rates = LearningRateCheck(snapshot.param_groups, steps, restored)
         counts_steps = self.script_counts_steps or step_loop.NAME in self._script.objects
         if self._completed_steps() and not counts_steps and self._loop.data_sets.rank == 0:
             log.warning(OWN_COUNT, self._completed_steps())
