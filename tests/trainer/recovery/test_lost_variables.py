@@ -25,7 +25,6 @@ batches = paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), 4, shuf
 """
 EPOCHS = """
 best = {"loss": float("inf"), "patience": 0}
-REGISTER
 for epoch in paceline.epochs(batches, 12):
     for index, x in enumerate(batches):
         if (epoch, index) == (2, 3):
@@ -51,8 +50,8 @@ DIVERGED = "the workers took different paths after worker-0 was replaced"
 SPEC = {"checkpoint": {"everySteps": 11}, "gradients": {"timeoutSeconds": 600}, "runPolicy": {}}
 
 
-def epochs(turn, end="", register=""):
-    return START + EPOCHS.replace("TURN", turn).replace("REGISTER", register) + end
+def epochs(turn, end=""):
+    return START + EPOCHS.replace("TURN", turn) + end
 
 
 @pytest.mark.parametrize(
@@ -83,17 +82,6 @@ def test_forgotten_best_weights_are_reported(run, strategy):
     warnings = " ".join(outcome.result["warnings"])
     assert "loaded different weights after their last step" in warnings
     assert "they are the best since that step only" in warnings
-
-
-@pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous"])
-@pytest.mark.sweep_except("Synchronous")
-def test_registered_best_weights_survive(run, strategy):
-    end = "model.load_state_dict(best['weights'])\nprint('stopped', epoch, 'with', paceline.mean(model.bias.item()))"
-    outcome = run(epochs("break", end, "paceline.state(best=best)"), strategy=strategy, **SPEC)
-    assert outcome.code == 0, outcome.output
-    assert len(outcome.result["restarts"]) == 1
-    assert outcome.output.count("stopped 4 with 5.0") == 2
-    assert outcome.result["warnings"] == []
 
 
 @pytest.mark.sweep

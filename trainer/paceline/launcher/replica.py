@@ -28,6 +28,7 @@ MEMORY_HINT = " (out of memory?)"
 CHUNK = 64 << 10  # Bytes per read.
 # Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
+RANK_PREFIX = re.compile(r"^(?:\[rank\d+\]: )+", re.MULTILINE)  # torch.distributed adds it to a traceback's lines.
 ShowLine = Callable[[str, str], None]
 
 
@@ -146,7 +147,7 @@ class Replica:
         try:
             with self._start.log.open("rb") as log:
                 log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
-                lines = log.read().decode(errors="replace").splitlines()
+                lines = RANK_PREFIX.sub("", log.read().decode(errors="replace")).splitlines()
         except OSError:
             return ""
         starts = [i for i, line in enumerate(lines) if line.startswith("Traceback ")]

@@ -54,10 +54,7 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
         case ["find-results", training, *uid]:
             yield result_files.encode(result_files.find(training, *uid))
         case ["read-index", results, pod]:
-            index = result_files.read_index(results, pod)
-            if index is not None:
-                os.utime(Path(results, result_files.index_name(pod)))  # The pod now waits for the download.
-                yield result_files.encode(index)
+            yield _held_index(results, pod)
         case ["read-results", results]:
             for path, size in json.load(source).items():
                 yield from result_files.contents(results, path, size)
@@ -67,6 +64,15 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
             Path(results, result_files.index_name(pod)).unlink(missing_ok=True)
         case _:
             raise UsageError(f"the image's Paceline has no command {arguments[0]}; rebuild the image")
+
+
+def _held_index(results: str, pod: str) -> bytes:
+    """Return the index of a pod that holds its results, if there is one, and make the pod wait for the download."""
+    index = result_files.read_index(results, pod)
+    if index is None:
+        return b""
+    os.utime(Path(results, result_files.index_name(pod)))
+    return result_files.encode(index)
 
 
 def _put(path: Path, sha256: str, source: IO[bytes]) -> None:
