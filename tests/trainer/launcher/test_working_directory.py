@@ -106,7 +106,7 @@ def test_changes_to_another_pods_files_last(pods, tmp_path):
 def test_excluded_files_are_neither_stored_nor_removed(pods):
     pod = pods.start(0, exclude=["data/"]).writes({"data/a": "x", "model": "y"}).ends(State.FAILED)
     assert contents(pods.download().folder) == {"model": "y"}
-    assert pod.begin(1).written() == {"data/a": "x", "model": "y"}
+    assert pod.writes({"of a sidecar": "z"}).begin(1).written() == {"data/a": "x", "model": "y", "of a sidecar": "z"}
 
 
 @pytest.mark.parametrize(("name", "save"), [("best.pt", torch.save), ("best.safetensors", save_file)])

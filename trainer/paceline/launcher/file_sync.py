@@ -46,11 +46,13 @@ class FileSync:
         self.has_restored = False
 
     def restore(self, archive: PodArchive, merged: Mapping[str, Listed]) -> None:
-        """Make the directory hold the code and these files, and nothing else."""
+        """Make the directory hold the code and these files, instead of those of the last attempt."""
         present = self._directory.versions()
         for name in present:
-            is_deleted = merged[name][1].kind == "deleted" if name in merged else name not in self._code
-            if is_deleted and may_leave_the_pod(name):
+            # A file that the storage has never had, such as a sidecar's newest, must stay.
+            was_stored = name not in self._code and (name in self._copies or name + PARTIAL in archive.files)
+            is_deleted = merged[name][1].kind == "deleted" if name in merged else was_stored
+            if is_deleted:
                 remove_file(self._root, name)
                 self._forget(name)
         missing = {}

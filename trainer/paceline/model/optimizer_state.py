@@ -50,7 +50,8 @@ def tensors(states: Iterable[tuple[Slice, State]]) -> dict[str, torch.Tensor]:
         encoded = bytearray(json.dumps(numbers).encode())
     except TypeError as error:
         raise TypeError(
-            f"the optimizer's state holds a value that is neither a tensor nor a number: {error}"
+            f"the optimizer's state holds a value that is neither a tensor nor a number: {error}; keep only tensors "
+            "and numbers in optimizer.state"
         ) from error
     return entries | {NUMBERS: torch.frombuffer(encoded, dtype=torch.uint8)}
 
