@@ -16,6 +16,8 @@ LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or t
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
 PARALLEL := -n $(JOBS) --dist worksteal
+# The files with exclusive tests. Collecting all others for them would take half a minute.
+EXCLUSIVE = $(shell grep -rlw --include='test_*.py' exclusive tests)
 # Python's container images set this. Without cached bytecode, every pytest process compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 \
@@ -58,7 +60,7 @@ unit-tests: $(READY)
 
 test: $(READY) ## every test that needs neither root nor an outside server, except the sweep's
 	@failed=0; $(BIN)/pytest -m "not cluster and not sweep and not exclusive" $(PARALLEL) --durations 10 || failed=1; \
-		$(BIN)/pytest -m "not cluster and not sweep and exclusive" || failed=1; exit $$failed
+		$(BIN)/pytest -m "not cluster and not sweep and exclusive" $(EXCLUSIVE) || failed=1; exit $$failed
 
 test-cluster: $(READY) ## the tests with a real cluster, Prometheus, a browser and S3, which it installs (needs root)
 	@tests/cluster/run

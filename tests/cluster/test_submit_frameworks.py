@@ -78,7 +78,8 @@ def test_readme_commands_work_in_the_clone(user):
     assert (results / "weights.safetensors").exists()
 
 
-@pytest.mark.parametrize("in_s3", [True, pytest.param(False, marks=pytest.mark.sweep)], ids=["s3", "volume"])
+@pytest.mark.sweep
+@pytest.mark.parametrize("in_s3", [True, False], ids=["s3", "volume"])
 def test_trainer_loses_worker_0_and_its_best_model_is_downloaded(trainings, user, tmp_path, store, in_s3):
     user.variables |= store
     storage = "s3://team --secret s3-credentials" if in_s3 else "pvc://checkpoints --set-volume-group"

@@ -104,6 +104,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("client/pod_logs.py", "self._copy"),  # When it ends, the log is opened again.
     ("client/watch.py", "self._read"),  # When it ends, the client polls, as in test_client.py.
     ("launcher/operator_link.py", "self._serve"),  # in test_restart_in_place.py
+    ("launcher/background_sync.py", "run"),  # in test_working_directory.py
     ("launcher/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
     ("launcher/pod_report.py", "self._save_until_exit"),
     ("launcher/output/background_output.py", "self._forward"),  # in test_output.py

@@ -47,9 +47,14 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_failure_report_has_log_tail_and_survives_a_restart(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     start(tmp_path, Role.COORDINATOR, ROWS).communicate(timeout=60)
-    worker = start(tmp_path, Role.WORKER, "seq 100000; echo 'out of <luck>' >&2; exit 3")
-    output, errors = worker.communicate(timeout=60)
-    assert (worker.returncode, len(output.splitlines()), errors) == (3, 100000, "out of <luck>\n")
+    worker = start(
+        tmp_path, Role.WORKER, "seq 100000; until [ -e go ]; do sleep 0.02; done; echo 'out of <luck>' >&2; exit 3"
+    )
+    # The two streams have no order, so the error waits until the output has passed.
+    output = "".join(worker.stdout.readline() for _ in range(100000))
+    Path("go").touch()
+    rest, errors = worker.communicate(timeout=60)
+    assert (worker.returncode, len((output + rest).splitlines()), errors) == (3, 100000, "out of <luck>\n")
     run = reported(tmp_path / "test", capsys)
     assert "worker-0: exited with code 3" in (run / "report.html").read_text()
     log = (run / "logs/worker-0.log").read_text()

@@ -13,7 +13,9 @@ from paceline.launcher.pod_archive import PodArchive
 from paceline.launcher.result_files import State
 from paceline_core.errors import ResultsNotSaved
 from paceline_core.results_policy import Outcome
+from paceline_core.timeouts import Timeouts
 from tests.support.pod_results import Pods, contents
+from tests.support.runs import eventually
 
 
 @pytest.fixture
@@ -144,6 +146,17 @@ def test_file_that_is_rewritten_during_its_upload_is_not_listed(pods, monkeypatc
     monkeypatch.setattr(PodArchive, "put", lambda *arguments: pod.writes({"state": "th"}) and put(*arguments))
     pod.syncs()
     assert pods.start(0).written() == {"state": "first"}
+
+
+def test_background_pass_warns_of_an_error_and_tries_again(pods, tmp_path, monkeypatch, capsys):
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise RuntimeError("broken on purpose")
+
+    monkeypatch.setattr(PodArchive, "put", fail_once)
+    pods.start(0, timeouts=Timeouts(results_interval=0.1)).writes({"model": "x"})
+    eventually((tmp_path / "storage/train/results/0a/worker-0/files/model").exists)
+    assert "the pod will try again: broken on purpose" in capsys.readouterr().err
 
 
 def test_pod_that_was_replaced_stores_nothing_more(pods):
