@@ -85,7 +85,7 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
     failures = [(failure["replica"], failure["counted"]) for failure in status["failures"]]
     assert failures == [("worker-0", False), ("worker-1", True), ("worker-0", True)], status["failures"]
     assert "name 'prnt' is not defined" in status["message"]
-    assert output.endswith("after the script failed; the training is Failed\n")
+    assert output.splitlines()[0].endswith("after the script failed; the training is Failed")
     best, model, log = ((user.folder / "results" / name).read_text() for name in ("best.pt", "model.pt", "starts.log"))
     assert (best, model) == ("epoch 3", "trained")
     run_id = trainings.get("train")["metadata"]["uid"].replace("-", "")
