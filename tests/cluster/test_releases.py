@@ -29,7 +29,7 @@ from tests.cluster.conftest import (
 from tests.releases import RELEASES, version_of
 from tests.support.cluster_checkpoints import NAME, as_ring, saved
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY, pytest.mark.usefixtures("newest_images")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY]
 OLDEST = "a51ea20"  # The first release with checkpoints.
 NEWEST = RELEASES[-1]
 DEFAULT_PREFIX = "localhost/paceline"
@@ -50,12 +50,6 @@ STEPS = 200
 
 
 @pytest.fixture
-def newest_images(cluster: None, tmp_path: Path) -> None:
-    """Build the newest release's images while tests still run in parallel. The exclusive test finds them cached."""
-    once(tmp_path, NEWEST, lambda: images("release", NEWEST, DEFAULT_PREFIX, "operator", "trainer"))
-
-
-@pytest.fixture
 def oldest_trainer(cluster: None, tmp_path: Path) -> str:
     """Build the oldest trainer image, and return its name."""
     prefix = f"{DEFAULT_PREFIX}-{OLDEST}"
@@ -66,6 +60,7 @@ def oldest_trainer(cluster: None, tmp_path: Path) -> str:
 @pytest.fixture
 def released_chart(cluster: None, tmp_path: Path) -> Iterator[None]:
     """Replace the installation, including its CRD, with the newest release under its default image names."""
+    images("release", NEWEST, DEFAULT_PREFIX, "operator", "trainer")
     archive = subprocess.check_output(["git", "archive", NEWEST, "charts/paceline"], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     helm("uninstall", "paceline")
@@ -111,7 +106,8 @@ def replace_a_worker_and_finish(trainings: Trainings, image: str) -> None:
     assert {name for name, uid in pod_uids(trainings).items() if uid != before[name]} == {f"{NAME}-worker-1"}
 
 
-@pytest.mark.parametrize("ring", [False, pytest.param(True, marks=pytest.mark.sweep)], ids=["servers", "ring"])
+@pytest.mark.sweep  # The upgrade test also replaces a released trainer's worker under this operator.
+@pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
 def test_released_trainer_runs_under_this_operator(trainings: Trainings, oldest_trainer: str, ring: bool) -> None:
     manifest = released_training(oldest_trainer)
     with checkpoint_volume(trainings):
