@@ -16,7 +16,7 @@ WRAPPERS = ("_checkpoint_wrapped_module", "_orig_mod")
 
 
 class TensorLayout(NamedTuple):
-    """How a tensor is divided among the workers. An ordinary tensor has no mesh."""
+    """The division of a tensor among the workers. An ordinary tensor has no mesh."""
 
     mesh: Any
     placements: tuple[Any, ...]

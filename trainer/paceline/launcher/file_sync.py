@@ -31,7 +31,7 @@ LEFT_OUT = "credentials and files with unprintable names are not among the resul
 
 
 class FileSync:
-    """What a pod knows of its files, across its attempts. Create it before the script starts.
+    """A pod's record of its files, across its attempts. Create it before the script starts.
 
     One thread at a time calls the methods, which raise OSError or a PacelineError.
     """

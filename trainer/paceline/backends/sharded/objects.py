@@ -64,9 +64,9 @@ class ModelTensors:
         counterparts = dict(state_values.leaves(current))
 
         def create(path: ValuePath, value: Any) -> Any:
-            if not isinstance(value, ShardReference):
-                return value
             now: Any = counterparts.get(path)
+            if not isinstance(value, ShardReference):
+                return _sharded_like(value, now)
             fits = isinstance(now, torch.Tensor) and now.shape == value.shape
             if fits and in_place:
                 tensor = now
@@ -91,6 +91,16 @@ class ModelTensors:
 def has_references(state: Any) -> bool:
     """Return True if tensors of a saved state are in the workers' files."""
     return any(isinstance(value, ShardReference) for _, value in state_values.leaves(state))
+
+
+def _sharded_like(saved: Any, now: Any) -> Any:
+    """Return a saved value. An ordinary tensor that the new mesh shards is split, without communication."""
+    are_tensors = isinstance(saved, torch.Tensor) and isinstance(now, torch.Tensor)
+    if not (are_tensors and sharding.is_shard(now) and not sharding.is_shard(saved) and saved.shape == now.shape):
+        return saved
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(saved, now.device_mesh, now.placements, src_data_rank=None)
 
 
 def _empty(saved: ShardReference, like: torch.Tensor | None) -> torch.Tensor:
