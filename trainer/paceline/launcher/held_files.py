@@ -60,8 +60,11 @@ class HeldFiles:
         for kind, folder in self._folders.items():
             with suppress(FileExistsError):
                 (self._links / kind).symlink_to(folder)
-        private_writing.replace(self._index, result_files.encode(replace(index, files=files, time=int(time.time()))))
-        self._offered_at = self._index.stat().st_mtime
+        # A client may touch or remove the index as soon as it has its name, so its time is read before that.
+        draft = self._index.with_suffix(".draft")
+        private_writing.replace(draft, result_files.encode(replace(index, files=files, time=int(time.time()))))
+        self._offered_at = draft.stat().st_mtime
+        draft.replace(self._index)
         say(f"\n{WAITING}")  # The script's last line may be unfinished.
 
     def wait(self, seconds: float, is_interrupted: Callable[[], bool]) -> bool:
