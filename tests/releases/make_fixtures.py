@@ -46,6 +46,7 @@ def main(commits: list[str]) -> None:
                 record_run(source, strategy, spec, target / "trainings" / strategy)
                 if "checkpoint" in spec:
                     record_resumed_weights(source, strategy, target / "resumed" / strategy)
+                    record_export(source, source / strategy, target / "exported" / strategy)
                 if strategy in WITH_RESULTS:
                     python(source, HERE / "record_results.py", "training.yaml", f"storage/{strategy}")
             copy_files(source, "storage", target / "storage")
@@ -106,6 +107,7 @@ def record_framework(source: Path, name: str, target: Path) -> None:
     train(source, name, {"topology": "AllReduce", "checkpoint": {"everySteps": 8}}, FRAMEWORKS[name], 1)
     copy_files(source, name, target / "frameworks" / name, ("manifest.yaml", "checkpoints/*/*", "weights.safetensors"))
     record_resumed_weights(source, name, target / "resumed" / name)
+    record_export(source, source / name, target / "exported" / name)
 
 
 def train(source: Path, name: str, spec: dict[str, Any], script: str, workers: int, *options: str) -> None:
@@ -137,6 +139,12 @@ def record_resumed_weights(source: Path, strategy: str, target: Path) -> None:
     python(source, "-m", "paceline.cli", "run", f"{strategy}/manifest.yaml", "--resume", strategy, "--run-dir", folder)
     target.mkdir(parents=True)
     shutil.copyfile(folder / "weights.safetensors", target / "weights.safetensors")
+
+
+def record_export(source: Path, run: Path, target: Path) -> None:
+    """Store the weights that the release exports from its own checkpoint."""
+    target.mkdir(parents=True)
+    python(source, "-m", "paceline.cli", "checkpoint", "export", run, target / "weights.safetensors")
 
 
 def anonymous(file: Path, source: Path) -> bytes:

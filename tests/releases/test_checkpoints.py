@@ -1,4 +1,4 @@
-"""Checkpoints that a release saved resume to the weights that this release reaches from them."""
+"""Checkpoints that a release saved resume and export to the same weights as in that release."""
 
 from pathlib import Path
 
@@ -37,4 +37,4 @@ def test_checkpoint_commands_read_a_released_checkpoint(tmp_path: Path, release:
     for action in ("list", "verify", "show"):
         assert cli.main(["checkpoint", action, str(stored)]) == 0
     assert cli.main(["checkpoint", "export", str(stored), str(tmp_path / "weights.safetensors")]) == 0
-    assert weights(tmp_path).keys() == weights(stored).keys()
+    assert weights(tmp_path) == weights(FIXTURES / release / "exported" / name)
