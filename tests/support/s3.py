@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -108,6 +109,8 @@ class Proxy:
     ) -> None:
         self.target, self.before, self.after = target.removeprefix("http://"), before, after
         self.seen: list[str] = []
+        self.nbytes = Counter[tuple[str, str]]()  # Of the bodies in both directions, by method and object.
+        self._lock = threading.Lock()
         self._numbers = itertools.count()
         proxy = self
 
@@ -143,6 +146,8 @@ class Proxy:
             data = answer.read()
         finally:
             connection.close()
+        with self._lock:
+            self.nbytes[request.command, request.path.partition("?")[0]] += len(body) + len(data)
         code = self.after(number, request.command, request.path)
         kept = {k: v for k, v in answer.getheaders() if k.lower() not in OWN_HEADERS}
         length = answer.getheader("Content-Length") if request.command == "HEAD" else None

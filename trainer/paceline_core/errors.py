@@ -21,6 +21,7 @@ PacelineError
 ├── WorkerHung           a worker made no progress for gradients.timeoutSeconds
 ├── ReplayError          a recorded run does not match this one
 └── CheckpointDamaged    a checkpoint is corrupt
+    └── CheckpointSkipped a process found that while loading it, so all restart from the previous one
 """
 
 
@@ -120,3 +121,7 @@ class ReplayError(PacelineError):
 
 class CheckpointDamaged(PacelineError):
     """A checkpoint, or one of its files, differs from what was written."""
+
+
+class CheckpointSkipped(CheckpointDamaged):
+    """A process found damage while it loaded a checkpoint, which the next attempt skips."""

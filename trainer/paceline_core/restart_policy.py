@@ -11,6 +11,7 @@ from paceline_core.spec import TrainingSpec
 QUARANTINED = errors.WorkerQuarantined.__name__
 BATCH_NEEDED = errors.BatchNeeded.__name__
 DECLARED_LOST = errors.PlaceTaken.__name__
+CHECKPOINT_SKIPPED = errors.CheckpointSkipped.__name__
 RESULTS_NOT_SAVED = errors.ResultsNotSaved.__name__
 NEEDS_REPLACEMENT = (QUARANTINED, BATCH_NEEDED, DECLARED_LOST)  # The worker exited in order to be replaced.
 # These recur in every attempt. StoreRefused does not, because credentials may become valid again.
@@ -20,15 +21,16 @@ ABORTED = 134  # The exit code for SIGABRT, with which NCCL ends a worker when a
 
 def is_permanent(kind: str, *, retry_errors: bool) -> bool:
     """Return True if this error rules out a restart. A cluster retries most errors, as a node may be at fault."""
-    return kind in PERMANENT if retry_errors else kind != BATCH_NEEDED
+    return kind in PERMANENT if retry_errors else kind not in (BATCH_NEEDED, CHECKPOINT_SKIPPED)
 
 
 def is_counted(kind: str, *, count_disruptions: bool) -> bool:
     """Return True if this failure counts against the limit. A cluster expects disruptions and does not count them.
 
-    BatchNeeded never counts: each process restarts once and gets dry-run batches from then on.
+    BatchNeeded never counts: each process restarts once and gets dry-run batches from then on. Nor does
+    CheckpointSkipped, which happens once for each checkpoint.
     """
-    return kind != BATCH_NEEDED and (count_disruptions or kind != DECLARED_LOST)
+    return kind not in (BATCH_NEEDED, CHECKPOINT_SKIPPED) and (count_disruptions or kind != DECLARED_LOST)
 
 
 def follows_from_loss(spec: TrainingSpec, *, lost_a_peer: bool, seconds_since_replacement: float | None) -> bool:

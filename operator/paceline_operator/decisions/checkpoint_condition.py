@@ -9,6 +9,7 @@ Status = Mapping[str, Any]
 TYPE = "CheckpointFailing"
 FAILED = "CheckpointFailed"
 VOLUME_UNSAFE = "CheckpointVolumeUnsafe"
+SHORT_GRACE = "GracePeriodTooShort"
 SEE_LOG = "see the log of server 0 or the coordinator for the cause"
 
 
@@ -26,13 +27,17 @@ def decide(report: CheckpointReport | None, before: Status, volume_warning: str 
             "There is no checkpoint yet" if report.step is None else f"The latest checkpoint is from step {report.step}"
         )
         return True, FAILED, f"A checkpoint could not be saved: {(report.error or SEE_LOG).rstrip('.')}. {newest}."
+    if report is not None and report.grace_warning:
+        return False, SHORT_GRACE, report.grace_warning
+    if previous.get("reason") == SHORT_GRACE and report is None:
+        return False, SHORT_GRACE, previous["message"]
     if volume_warning is not None:
         return False, VOLUME_UNSAFE, volume_warning
     return False, "NoFailureReported", "no failure is reported for the latest checkpoint"
 
 
 def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
-    """Yield the reason and message of each Warning event: one for a series of failed saves, one for the volume."""
+    """Yield the reason and message of each Warning event: one for a series of failed saves, one for each risk."""
     old = _condition(before)
     new = _condition(after)
     if old.get("status") == "True":
@@ -42,8 +47,9 @@ def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
         yield FAILED, new["message"]
     elif failed and failed != _failed_saves(before):
         yield FAILED, f"A checkpoint could not be saved ({failed} in this attempt): {SEE_LOG}."
-    if new.get("reason") == VOLUME_UNSAFE and old.get("reason") != VOLUME_UNSAFE and "completionTime" not in after:
-        yield VOLUME_UNSAFE, new["message"]
+    reason = new.get("reason")
+    if reason in (VOLUME_UNSAFE, SHORT_GRACE) and old.get("reason") != reason and "completionTime" not in after:
+        yield reason, new["message"]
 
 
 def _latest_save_failed(report: CheckpointReport, known: Status, was_failing: bool) -> bool:

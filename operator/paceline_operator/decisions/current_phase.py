@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline_core.launch import Role
+from paceline_core.restart_policy import CHECKPOINT_SKIPPED
 from paceline_operator.decisions import completion, resumption, slow_starts
 from paceline_operator.decisions.decision import COORDINATOR, Decision, Observed, pods_of
 from paceline_operator.decisions.observe import Trouble
@@ -80,6 +81,8 @@ def _phase(
         return CurrentPhase("Suspended", "Suspended", _suspended(observed) + resumption.after_suspension(before))
     if broken is not None:
         where = resumption.next_attempt(observed.spec, before)
+        if broken.reason == CHECKPOINT_SKIPPED:
+            where = "The training resumes from the previous checkpoint"
         text_ = f"{broken.message}. {where}: restart {state.attempt + 1}" + _budget(observed, state.restarts)
         return CurrentPhase("Restarting", broken.reason, text_)
     if state.start_retry:
@@ -103,12 +106,19 @@ def _phase(
             text_ = f"{replaced.message}. It is being replaced; the others {others}"
             return CurrentPhase("Running", replaced.reason, text_)
         return CurrentPhase("Pending", "PodsStarting", f"{begun} of {wanted} pods have started{_awaited(observed)}")
+    return _running(progress, before, state.attempt)
+
+
+def _running(progress: TrainingProgress | None, before: Object, attempt: int) -> CurrentPhase:
+    """Describe a training whose pods have all started."""
     # An operator that has just started has not polled yet, so it relies on the previous status.
-    previous = before.get("reason") if state.attempt == before.get("attempt", 0) else None
+    previous = before.get("reason") if attempt == before.get("attempt", 0) else None
     if progress is None and previous == STALLED:
         return CurrentPhase("Running", STALLED, before["message"].partition(f"; {HELD}")[0])
     if progress is not None and progress.stall:
         return CurrentPhase("Running", STALLED, progress.stall)
+    if progress is not None and progress.checkpoint and progress.checkpoint.is_restoring:
+        return CurrentPhase("Running", "Restoring", progress.checkpoint.transfer or "restoring a checkpoint")
     if not (progress.training if progress else previous == "Training"):
         return CurrentPhase("Running", "WorkersJoining", "all pods are running; waiting for every worker to join")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))

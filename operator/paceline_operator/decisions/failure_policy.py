@@ -125,6 +125,8 @@ def _failure(observed: Observed, scope: str, pod: Pod, cause: FailureCause) -> F
 
 def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> bool | None:
     """Return True if only this pod restarts, False if the whole training does, or None if that is not yet known."""
+    if cause.reason == restart_policy.CHECKPOINT_SKIPPED:
+        return False
     if cause.victim and observed.now < (pod.noticed or observed.now) + VICTIM_SECONDS:
         return None
     others_wait = observed.spec.knobs.replacement_resumes_step and cause.victim  # They wait for a different worker.

@@ -6,7 +6,14 @@ from dataclasses import dataclass
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
-from paceline_core.restart_policy import ABORTED, BATCH_NEEDED, DECLARED_LOST, QUARANTINED, RESULTS_NOT_SAVED
+from paceline_core.restart_policy import (
+    ABORTED,
+    BATCH_NEEDED,
+    CHECKPOINT_SKIPPED,
+    DECLARED_LOST,
+    QUARANTINED,
+    RESULTS_NOT_SAVED,
+)
 from paceline_operator.decisions.observe import EVICTED, End, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
@@ -94,7 +101,7 @@ def _exited(pod: Pod, end: End) -> FailureCause:
         if kind in (QUARANTINED, BATCH_NEEDED):
             detail = message if kind == QUARANTINED else f"{pod.replica}: {message}"
             return FailureCause(kind, detail, counted)
-        if kind == HUNG:
+        if kind in (HUNG, CHECKPOINT_SKIPPED):
             return FailureCause(kind, message, counted, self_reported=True)
         if kind == RESULTS_NOT_SAVED:
             return FailureCause(kind, f"{pod.replica}: {message}", permanent=True, self_reported=True)

@@ -42,13 +42,15 @@ def figures(observed: Observed, progress: TrainingProgress | None, before: Mappi
         return {}
     reported = report(observed, progress)
     if reported is None:
-        return {"checkpoint": before["checkpoint"]} if "checkpoint" in before else {}
+        kept = {name: value for name, value in before.get("checkpoint", {}).items() if name != "transfer"}
+        return {"checkpoint": kept} if "checkpoint" in before else {}
     fields = {
         "step": reported.step,
         "time": None if reported.time is None else text(reported.time),
         "updatesSince": reported.updates_since,
         "failedSaves": reported.failed,
         "resumedFrom": reported.resumed_from,
+        "transfer": reported.transfer if progress else None,
     }
     return {"checkpoint": {name: value for name, value in fields.items() if value is not None}}
 

@@ -78,7 +78,10 @@ class CheckpointReport:
     updates_since: int | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
     failed: int = 0  # Failed saves in this attempt.
     resumed_from: int | None = None  # Step of the checkpoint that this attempt resumed from.
-    error: str | None = None  # Why the latest save failed. Older trainers do not report it.
+    error: str | None = None  # Why the latest save failed. Older trainers report neither this nor what follows.
+    transfer: str | None = None  # The progress of a long save or restore.
+    is_restoring: bool = False
+    grace_warning: str | None = None
 
 
 @dataclass(frozen=True)
@@ -307,6 +310,7 @@ def _advice(report: Any) -> Advice | None:
 def _checkpoint(report: Any) -> CheckpointReport | None:
     if not isinstance(report, Mapping):
         return None
+    transfer = report["transfer"] if isinstance(report.get("transfer"), Mapping) else {}
     try:
         return CheckpointReport(
             step=_count_or_none(report.get("step")),
@@ -315,6 +319,9 @@ def _checkpoint(report: Any) -> CheckpointReport | None:
             failed=_count(report.get("failed", 0)),
             resumed_from=_count_or_none(report.get("resumed_from")),
             error=_text(report.get("error"), ERROR_LENGTH),
+            transfer=_text(transfer.get("message"), ERROR_LENGTH),
+            is_restoring=transfer.get("operation") == "restoring",
+            grace_warning=_text(report.get("grace_warning"), ERROR_LENGTH),
         )
     except PARSE_ERRORS:
         return None

@@ -113,6 +113,7 @@ def _checkpoint() -> Schema:
         updatesSince=_of("integer", "Updates since the latest checkpoint, which a restart would repeat."),
         failedSaves=_of("integer", "Checkpoints of this attempt that could not be saved."),
         resumedFrom=_of("integer", "Step of the checkpoint that this attempt resumed from."),
+        transfer=_of("string", "Bytes and time left of a long save or restore in progress."),
     )
 
 

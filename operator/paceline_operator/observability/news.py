@@ -16,6 +16,7 @@ NORMAL_REASONS = (
     "Suspended",
     "Queued",
     "Scaling",
+    "Restoring",
     "TrainingSucceeded",
 )
 

@@ -3,13 +3,14 @@
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.files.content import Content
 
 
 def saved(root: CheckpointLocation, step: int, content: bytes = b"weights") -> CheckpointLocation:
     """A checkpoint of two files."""
     where = lookup.of_step(root, step)
     files = [
-        where.write(name, lambda path: path.write_bytes(content + str(step).encode()))
+        where.write(name, Content.of(content + str(step).encode()))
         for name in ("ps-0.0.parameters.safetensors", "worker-0.state")
     ]
     where.commit(Manifest(step, (step,), "digits", "ab" * 32, 1.5, 1, 1, {"data/0": "7 it"}, tuple(files)))

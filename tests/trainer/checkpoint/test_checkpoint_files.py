@@ -25,8 +25,9 @@ from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.object_store import ObjectStore
 from paceline.files import bounded_reading
+from paceline.files.content import Content
 from paceline.model import state_values
-from paceline_core.errors import CheckpointDamaged, SpecError
+from paceline_core.errors import CheckpointDamaged, CheckpointSkipped, SpecError
 from paceline_core.launch import NEWEST, Role
 from tests.support.inprocess import launch
 from tests.support.runs import damage
@@ -63,8 +64,7 @@ def test_newest_checkpoint_is_found_and_read(kept: Kept) -> None:
     place, found, problems = lookup.newest(kept.place) or pytest.fail("none")
     assert (place.name, found.step, found.versions, problems) == ("step-000000100", 100, (100,), [])
     assert found.store == {"data/0": "7 it"}
-    with place.local(found.files[0]) as path:
-        assert path.read_bytes() == b"weights100"
+    assert Restored(place).read(found.files[0].name) == b"weights100"
 
 
 @pytest.mark.sweep_except("folder")
@@ -103,22 +103,20 @@ def test_truncated_missing_or_swapped_file_is_detected(kept: Kept) -> None:
     assert newest(kept.place)[0] == last
 
 
-def test_only_server_0_verifies_all_files(kept: Kept) -> None:
-    """Otherwise every server would read the whole checkpoint before the first step."""
+def test_damage_that_a_pod_finds_is_skipped_until_that_step_is_saved_again(kept):
     before, last = saved(kept.place, 5), saved(kept.place, 10)
     damage(kept.on_disk(last) / "worker-0.state")
     to = kept.place.absolute.removesuffix("/digits")
-    server_launch = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": to}, resume=NEWEST)
-    first, other = (Restored.of(replace(server_launch, training="digits", ordinal=ordinal)) for ordinal in (0, 1))
-    assert first is not None
-    assert other is not None
-    assert (first.place, other.place) == (before, last)
-    with other.local("ps-0.0.parameters.safetensors") as path:
-        assert path.read_bytes() == b"weights10"
-    with pytest.raises(CheckpointDamaged, match=r"worker-0\.state: is corrupt"):
-        other.worker_state(0)
-    other.follow(first.manifest.step)
-    assert (other.place, other.worker_state(0)) == (before, b"weights5")
+    server = replace(launch(Role.SERVER, checkpoint={"everySteps": 1, "to": to}, resume=NEWEST), training="digits")
+    restored = Restored.of(server)
+    assert (restored.place, restored.read("ps-0.0.parameters.safetensors")) == (last, b"weights10")
+    with pytest.raises(CheckpointSkipped, match=r"worker-0\.state: is corrupt"):
+        restored.worker_state(0)
+    assert Restored.of(server).place == before
+    restored.follow(5)
+    assert (restored.place, restored.worker_state(0)) == (before, b"weights5")
+    last.begin()
+    assert saved(kept.place, 10) == Restored.of(server).place
 
 
 def test_symlinked_checkpoint_file_is_rejected(tmp_path: Path) -> None:
@@ -156,7 +154,7 @@ def test_prune_removes_old_and_abandoned_checkpoints(kept: Kept) -> None:
     for step in (5, 10, 15):
         saved(kept.place, step)
     for unfinished in (7, 20):
-        lookup.of_step(kept.place, unfinished).write("x", lambda path: path.touch())
+        lookup.of_step(kept.place, unfinished).write("x", Content.of(b""))
     kept.place.prune(2)
     names = {p.name for p in kept.on_disk(kept.place).iterdir() if any(p.iterdir())}
     assert names == {"step-000000010", "step-000000015", "step-000000020"}
@@ -165,7 +163,7 @@ def test_prune_removes_old_and_abandoned_checkpoints(kept: Kept) -> None:
 def test_prune_ignores_skipped_later_checkpoints(kept: Kept) -> None:
     for step in (10, 20, 30):
         saved(kept.place, step)
-    lookup.of_step(kept.place, 12).write("x", lambda path: path.touch())
+    lookup.of_step(kept.place, 12).write("x", Content.of(b""))
     saved(kept.place, 15)  # As if resumed from step 10, because steps 20 and 30 were corrupt.
     kept.place.prune(1, 15)
     assert [place.name[-2:] for place in kept.place.complete()] == ["30", "20", "15"]
@@ -175,7 +173,7 @@ def test_prune_ignores_skipped_later_checkpoints(kept: Kept) -> None:
 def test_unfinished_saves_before_given_step_are_discarded(kept: Kept) -> None:
     saved(kept.place, 10)
     for unfinished in (7, 20, 30):
-        lookup.of_step(kept.place, unfinished).write("x", lambda path: path.touch())
+        lookup.of_step(kept.place, unfinished).write("x", Content.of(b""))
     for before, left in ((30, [10, 30]), (math.inf, [10])):
         lookup.discard_unfinished(kept.place, before)
         names = sorted(path.name for path in kept.on_disk(kept.place).iterdir() if any(path.iterdir()))
@@ -185,7 +183,7 @@ def test_unfinished_saves_before_given_step_are_discarded(kept: Kept) -> None:
 
 def test_discard_keeps_complete_checkpoint(kept: Kept) -> None:
     unfinished = lookup.of_step(kept.place, 4)
-    unfinished.write("x", lambda path: path.write_bytes(b"x"))
+    unfinished.write("x", Content.of(b"x"))
     unfinished.discard()
     assert not (kept.on_disk(unfinished) / "x").exists()
     whole = saved(kept.place, 8)

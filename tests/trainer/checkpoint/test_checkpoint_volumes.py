@@ -18,6 +18,7 @@ from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import checkpoint_folder, lookup, visibility
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.cli import commands
+from paceline.files.content import Content
 from paceline.telemetry import metrics
 from paceline_core.errors import UsageError
 from paceline_core.launch import NEWEST, Role
@@ -99,7 +100,7 @@ def test_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("short_timeout")
 def test_truncated_part_is_not_committed(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
-    file = folder.write(PART, lambda path: path.write_bytes(b"weights"))
+    file = folder.write(PART, Content.of(b"weights"))
     (tmp_path / PART).write_bytes(b"wei")
     with pytest.raises(OSError, match="has 3 bytes, expected 7"):
         folder.commit(manifest_of(file))
@@ -108,7 +109,7 @@ def test_truncated_part_is_not_committed(tmp_path: Path) -> None:
 
 def test_commit_waits_for_part_hidden_by_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = Folder(tmp_path / "step-000000008")
-    file = folder.write(PART, lambda path: path.write_bytes(b"weights"))
+    file = folder.write(PART, Content.of(b"weights"))
     hidden = (folder.path / PART).rename(tmp_path / "hidden")
     refreshes = iter([lambda: None, lambda: hidden.rename(folder.path / PART)])
     monkeypatch.setattr(visibility, "_refresh", lambda _: next(refreshes)())

@@ -14,11 +14,13 @@ from obstore.exceptions import GenericError
 
 from paceline import cli
 from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import lookup, object_store, store_errors
 from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.object_store import ObjectStore
 from paceline.cli import commands
+from paceline.files.content import Content
 from paceline.telemetry import failure
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
 from paceline_core.launch import NEWEST, Role
@@ -36,12 +38,12 @@ from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage import object_store
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage.bucket import ObjectFolder
-object_store.PIECE = 5 << 20
+from paceline.files.content import Content
 root = ObjectFolder(sys.argv[1], timeout=5.0)
 where = lookup.of_step(root, 15)
 where.begin()
 sizes = {"ps-0.0.parameters.safetensors": 11 << 20, "worker-0.state": 10}
-files = [where.write(name, lambda path, n=size: path.write_bytes(bytes(n))) for name, size in sizes.items()]
+files = [where.write(name, Content.of(bytes(size))) for name, size in sizes.items()]
 where.commit(Manifest(15, (15,), "digits", "ab" * 32, 1.5, 1, 1, {}, tuple(files)))
 root.prune(1)
 """
@@ -113,18 +115,20 @@ def test_multipart_upload_round_trips_and_detects_corruption(
     s3_server: S3Server,
     place: ObjectFolder,
 ) -> None:
-    content = os.urandom(2 * object_store.PIECE + 5)
+    content = os.urandom(2 * object_store.LEAST_PIECE + 5)
     step = lookup.of_step(place, 1)
     with proxy(s3_server) as relay, pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
-        stored = step.write("large", lambda path: path.write_bytes(content))
+        stored = step.write("large", Content.of(content))
         assert sum("partNumber" in request for request in relay.seen) == 3
-    with step.local(stored) as path:
+    restored = Restored(step, new_manifest(stored))
+    with restored.local("large") as path:
         assert path.read_bytes() == content
     assert not path.exists(), "it is removed"
-    damage(on_disk(s3_server, step) / "large", object_store.PIECE)
-    with pytest.raises(CheckpointDamaged, match=f"{step}/large: is corrupt"), step.local(stored):
-        pass
+    for spoil in (lambda path: damage(path, object_store.PIECE), lambda path: os.truncate(path, 5)):
+        spoil(on_disk(s3_server, step) / "large")
+        with pytest.raises(CheckpointDamaged, match=f"{step}/large: is corrupt"):
+            restored.read("large")
 
 
 def new_manifest(*files: StoredFile, training: str = "digits") -> Manifest:
@@ -197,7 +201,7 @@ def test_store_refusal_is_reported_with_fix(
     url = f"s3://{s3_server.bucket() if exists else f'none-{os.urandom(4).hex()}'}/some"
     for operation in (
         lambda location: location.complete(),
-        lambda location: location.write("x", lambda path: path.touch()),
+        lambda location: location.write("x", Content.of(b"")),
         lambda location: location.begin(),
     ):
         with pytest.raises(StoreRefused, match=words):

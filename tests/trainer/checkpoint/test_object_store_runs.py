@@ -78,7 +78,7 @@ def test_both_topologies_resume_from_object_store(
         assert seen(tmp_path, rank) == seen(undisturbed[strategy].folder.parent, rank)[step_of(oldest) :]
     auto = run(DIES, strategy=strategy, servers=3, checkpoint={**settings, "resume": "Auto"})
     assert auto.code == 0, auto.output
-    assert f"skipped: {newest}/ps-1.0.optimizer.safetensors: is corrupt" in auto.output
+    assert f"CheckpointSkipped: {newest}/ps-1.0.optimizer.safetensors: is corrupt" in auto.output
     assert auto.result["weights_sha256"] == undisturbed[strategy].result["weights_sha256"]
     assert auto.result["version"] == STEPS
     shown_and_exported(kept, oldest, tmp_path, capfd)

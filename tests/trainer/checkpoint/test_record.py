@@ -13,6 +13,7 @@ from prometheus_client import generate_latest
 from paceline import cli
 from paceline.checkpoint import manifest
 from paceline.checkpoint.manifest import Manifest, StoredFile
+from paceline.checkpoint.part_report import Progress
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
@@ -94,7 +95,8 @@ def test_record_tracks_failed_and_successful_saves() -> None:
 
 def test_record_tracks_resume_and_damaged_checkpoints() -> None:
     record, instruments = recording()
-    record.resumed(MANIFEST, 2.0, 1)
+    record.resumed(MANIFEST, 1, 1)
+    record.progressed(0, MANIFEST.step, Progress(1, 0, 2.0, is_restore=True, is_over=True))
     assert record.to_json(0) == {
         "step": 150,
         "time": 1_800_000_000.0,

@@ -18,6 +18,7 @@ from paceline.data.position import DataPosition, add_discarded
 from paceline.data.position import Run as DatasetRun
 from paceline.data.remainder import WHOLE, Uneven
 from paceline.data.sampling import batched, share
+from paceline.files.content import Content
 from paceline.model import state_values
 from paceline.recovery.host import ResumeHost
 from paceline.recovery.resume import Resume
@@ -305,8 +306,7 @@ def test_merge_keeps_positions_of_discarded_datasets() -> None:
 def test_added_workers_copy_state_of_last_rank(tmp_path: Path, before: int, expected: list[int]) -> None:
     """Worker 0 is a poor model, because its script may read extra batches."""
     files = tuple(
-        Folder(tmp_path).write(f"worker-{worker}.state", lambda path, held=bytes([worker]): path.write_bytes(held))  # type: ignore[misc]
-        for worker in range(before)
+        Folder(tmp_path).write(f"worker-{worker}.state", Content.of(bytes([worker]))) for worker in range(before)
     )
     restored = Restored(Folder(tmp_path), Manifest(1, (1,), "test", "", 0.0, 1, before, {}, files))
     assert [restored.worker_state(worker)[0] for worker in range(5)] == expected

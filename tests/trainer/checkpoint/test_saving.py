@@ -28,6 +28,7 @@ from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control import report_server as reports
+from paceline.files.content import Content
 from paceline.model import optimizer_state, state_values
 from paceline.recovery import capture
 from paceline.telemetry import metrics
@@ -315,7 +316,7 @@ def test_leftovers_of_killed_save_are_removed(tmp_path: Path, in_place: bool) ->
     server_launch = launch(Role.SERVER, checkpoint=CHECKPOINT, output=str(tmp_path), resume=NEWEST, in_place=in_place)
     place, left = Folder(tmp_path / "checkpoints"), {"step-000000007", "step-000000009"}
     for name in left:
-        place.inside(name).write("x", lambda path: path.touch())
+        place.inside(name).write("x", Content.of(b""))
     ResumePoint.of(server_launch)
     assert {path.name for path in place.path.iterdir()} == (left if in_place else set())
     saving = Completion(

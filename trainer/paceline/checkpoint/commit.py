@@ -13,9 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from paceline.checkpoint.manifest import (
+    FROZEN,
     RUN_ID_KEY,
     SHARDED,
     WHOLE,
+    WITH_FROZEN_FILES,
     WITH_SHARDED_OBJECTS,
     WITH_TABLES,
     Manifest,
@@ -26,6 +28,7 @@ from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.files.content import Content
 from paceline.terminal.text import printable
 from paceline_core.errors import PacelineError, ProtocolError
 from paceline_core.launch import Launch
@@ -218,6 +221,7 @@ class Completion:
             return
         pending.versions = versions
         pending.parts[ordinal] = files
+        self._record.part_saved(ordinal)
         pending.last_arrival = time.monotonic()
         self._commit_if_complete()
 
@@ -292,6 +296,7 @@ class Completion:
         with self._lock:
             self._pending = None
         seconds = time.monotonic() - pending.began
+        self._record.check_grace(manifest, seconds, self._launch.grace)
         self.saved(manifest, seconds)
         log.info("step %d is saved (%.1f s)", pending.step, seconds)
         try:
@@ -317,7 +322,7 @@ class Completion:
 
 def write_state(location: CheckpointLocation, worker: int, data: bytes | memoryview) -> StoredFile:
     """Write a worker's state into a checkpoint."""
-    return location.write(f"worker-{worker}.state", lambda path: path.write_bytes(data))
+    return location.write(f"worker-{worker}.state", Content.of(data))
 
 
 def new_manifest(
@@ -344,6 +349,8 @@ def new_manifest(
 
 
 def _format(files: Sequence[StoredFile]) -> int:
+    if any(FROZEN in file.name for file in files):
+        return WITH_FROZEN_FILES
     if any(file.name.startswith(SHARD) for file in files):
         return WITH_SHARDED_OBJECTS if any(file.name.endswith(OBJECTS_FILE) for file in files) else SHARDED
     return WITH_TABLES if any(f".{TABLES_KIND}." in file.name for file in files) else WHOLE

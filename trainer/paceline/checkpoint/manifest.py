@@ -9,6 +9,7 @@
 That is format 1. A sharded model has format 2, with the files of shards.py instead of those that start with `ps-`.
 Format 3 is format 1 with embedding tables, in files such as `ps-0.0.tables.safetensors` (model/table_files.py).
 Format 4 is format 2 with the sharded tensors of other objects, in files such as `shard-0.0.objects.safetensors`.
+Format 5 is any of these with frozen weights in files of their own, such as `ps-0.0.frozen-0.safetensors`.
 
 The manifest's first member is the SHA-256 of its stored bytes without that line, so a change to any byte is detected.
 
@@ -20,7 +21,7 @@ MAX_VALUES: that is how an older release tells a newer checkpoint from a corrupt
 import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -33,9 +34,11 @@ WHOLE = 1
 SHARDED = 2
 WITH_TABLES = 3
 WITH_SHARDED_OBJECTS = 4
-FORMAT = WITH_SHARDED_OBJECTS  # The newest format that this release reads.
+WITH_FROZEN_FILES = 5
+FORMAT = WITH_FROZEN_FILES  # The newest format that this release reads.
+FROZEN = ".frozen-"  # In the names of the files of frozen weights.
+DAMAGE_NOTE = "damaged.txt"  # Beside the manifest, once a pod has found damage. Later attempts skip the checkpoint.
 RUN_ID_KEY = "run-id"  # In `store`, where older releases accept any key.
-CHUNK = 1 << 20
 MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
 CHECKSUM_LINE = re.compile(rb'\{\n "checksum": "([0-9a-f]{64})",\n')
@@ -123,32 +126,17 @@ def parsed(data: bytes, where: str) -> Manifest:
 
 def sha256(path: Path) -> str:
     """Return the SHA-256 of a file. Raises OSError."""
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while data := file.read(CHUNK):
-            digest.update(data)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def problems(folder: Path, manifest: Manifest, reads: bool = True) -> list[str]:
-    """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
-    return [problem for file in manifest.files if (problem := _problem(folder / file.name, file, reads)) is not None]
-
-
-def difference(where: str, file: StoredFile, nbytes: int, checksum: Callable[[], str]) -> str | None:
-    """Describe how a file's size or checksum differs from its manifest entry, or return None if both match."""
-    if nbytes != file.nbytes:
-        return f"{where}: has {nbytes} bytes, expected {file.nbytes}"
-    return None if checksum() == file.sha256 else f"{where}: is corrupt (SHA-256 mismatch)"
-
-
-def _problem(path: Path, file: StoredFile, reads: bool) -> str | None:
-    try:
-        if not path.is_file() or path.is_symlink():
-            return f"{path}: is missing"
-        return difference(str(path), file, path.stat().st_size, lambda: sha256(path) if reads else file.sha256)
-    except OSError as error:
-        return f"{path}: cannot be read: {error.strerror}"
+def size_problems(location: object, files: Iterable[StoredFile], sizes: Mapping[str, int]) -> list[str]:
+    """Return a message for each file that is missing from a location's `sizes`, or has another size."""
+    return [
+        f"{location}/{file.name}: " + ("is missing" if size is None else f"has {size} bytes, expected {file.nbytes}")
+        for file in files
+        if (size := sizes.get(file.name)) != file.nbytes
+    ]
 
 
 def _matches_checksum(data: bytes) -> bool:
@@ -189,6 +177,4 @@ def _read_fields(value: Mapping[str, Any]) -> Manifest:
     )
 
 
-READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = dict.fromkeys(
-    (WHOLE, SHARDED, WITH_TABLES, WITH_SHARDED_OBJECTS), _read_fields
-)
+READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = dict.fromkeys(range(WHOLE, FORMAT + 1), _read_fields)

@@ -8,40 +8,45 @@ import logging
 import queue
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 import torch
-from safetensors.torch import save_file
 
+from paceline.checkpoint.frozen_files import FrozenPart
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import PartReport
-from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.progress import ProgressReporter
+from paceline.checkpoint.storage import daemon_threads, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.model import optimizer_state
-from paceline.model.tensor_bytes import storable
+from paceline.files.content import Content
+from paceline.model import optimizer_state, tensor_files
 from paceline.telemetry import json_text
 from paceline_core import finiteness
 from paceline_core.buckets import Slice
 
 LARGE_BYTES = 64 << 20  # Tensors of at least this size are copied in parallel.
 COPYING = 4  # Threads per parallel copy.
+LINKING = 8  # Files that are linked at once. An object store takes seconds to copy one.
 log = logging.getLogger("paceline")
 T = TypeVar("T")
 
 
 class Writable(Protocol):
-    """A copy of one process's share of one optimizer group, with the first four fields of `Part`."""
+    """A copy of one process's share of one optimizer group, with these fields of `Part`."""
 
     step: int
     pair: int
     pairs: int
     version: int
+    signature: Mapping[str, Any] | None
+    frozen: Sequence[FrozenPart]
+    started: Sequence[Future[StoredFile]]
 
-    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
-        """Write the files. Raises ValueError for non-finite weights, or a storage error."""
+    def contents(self, ordinal: int) -> dict[str, Content]:
+        """Return the other files by name. Raises ValueError for non-finite weights."""
 
 
 @dataclass
@@ -56,10 +61,17 @@ class Part:
     tensors: dict[str, torch.Tensor]
     optimizer: Sequence[tuple[Slice, optimizer_state.State]]
     signature: Mapping[str, Any] | None  # Only the first process has it.
+    frozen: Sequence[FrozenPart] = ()
+    started: Sequence[Future[StoredFile]] = ()  # Files that another thread is writing.
 
-    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
-        """Write the files."""
-        return write_part(self, where, ordinal)
+    def contents(self, ordinal: int) -> dict[str, Content]:
+        """Return the files of the parameters and the optimizer."""
+        _check_finite(self)
+        name = f"ps-{ordinal}.{self.pair}"
+        return {
+            f"{name}.parameters.safetensors": tensor_files.content(self.tensors),
+            f"{name}.optimizer.safetensors": tensor_files.content(optimizer_state.tensors(self.optimizer)),
+        }
 
 
 class PartWriter:
@@ -75,6 +87,7 @@ class PartWriter:
         self._report = report
         self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
+        self._progress = ProgressReporter()
         self._jobs: queue.SimpleQueue[tuple[int, Writable | str] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="checkpoint-part", daemon=True)
         self._thread.start()
@@ -82,6 +95,12 @@ class PartWriter:
     def write(self, step: int, part: Writable | str) -> None:
         """Queue a part for writing. A string is the reason why the copy failed, and is reported as an error."""
         self._jobs.put((step, part))
+
+    def progress(self, step: int) -> ProgressReporter:
+        """Return the count of the bytes that this process writes for a step."""
+        if self._progress.step != step:
+            self._progress = ProgressReporter(step, self._report)
+        return self._progress
 
     def close(self) -> None:
         """Finish the queued writes and stop the thread."""
@@ -93,7 +112,7 @@ class PartWriter:
             step, part = job
             try:
                 report = self._failed(step, part) if isinstance(part, str) else self._written(part)
-            except Exception as error:  # safetensors raises its own exception type, even for a full disk.
+            except Exception as error:  # A failed save must not stop the training.
                 report = self._failed(step, reason(error))
             self._try_to_report(report)
             del job, part  # Otherwise the copy would stay in memory until the next job arrives.
@@ -106,7 +125,7 @@ class PartWriter:
             log.warning("could not report a checkpoint part; training continues: %s", error)
 
     def _written(self, part: Writable) -> PartReport | None:
-        files = part.write(lookup.of_step(self._root, part.step), self._ordinal)
+        files = write_part(part, lookup.of_step(self._root, part.step), self._ordinal, self.progress(part.step))
         self._files.setdefault(part.step, []).extend(files)
         versions = self._versions.setdefault(part.step, {})
         versions[part.pair] = part.version
@@ -156,18 +175,18 @@ def _check_finite(part: Part) -> None:
             raise ValueError(finiteness.of_weights(f"parameter {index} of model {part.pair + 1}"))
 
 
-def write_part(part: Part, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
+def write_part(
+    part: Writable, where: CheckpointLocation, ordinal: int, progress: ProgressReporter | None = None
+) -> list[StoredFile]:
     """Write one process's part of one optimizer group. Raises ValueError for non-finite weights, or a storage error."""
-    _check_finite(part)
-    where.check_replaceable()  # Parts are written without waiting for `begin`, which another process calls.
-    name = f"ps-{ordinal}.{part.pair}"
-    state = optimizer_state.tensors(part.optimizer)
-    tensors = {n: storable(t) for n, t in part.tensors.items()}
-    files = [
-        where.write(f"{name}.parameters.safetensors", lambda path: save_file(tensors, path)),
-        where.write(f"{name}.optimizer.safetensors", lambda path: save_file(state, path)),
-    ]
+    progress = progress or ProgressReporter()
+    files = [file.result() for file in part.started]
+    contents = part.contents(ordinal)
     if part.signature is not None:
-        signature = json_text.dumps(part.signature)
-        files.append(where.write(f"pair-{part.pair}.json", lambda path: path.write_text(signature)))
-    return files
+        contents[f"pair-{part.pair}.json"] = Content.of(json_text.dumps(part.signature).encode())
+    where.check_replaceable()  # Parts are written without waiting for `begin`, which another process calls.
+    links = list(daemon_threads.map_ahead(lambda file: file.link(where), part.frozen, LINKING))
+    unlinked = [file for file, link in zip(part.frozen, links, strict=True) if link is None]
+    progress.expect(sum(each.nbytes for each in (*contents.values(), *(file.content for file in unlinked))))
+    files += [where.write(name, content, progress.advance) for name, content in contents.items()]
+    return [*files, *filter(None, links), *(file.write(where, progress) for file in unlinked)]

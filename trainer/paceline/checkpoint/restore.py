@@ -1,23 +1,25 @@
 """The checkpoint that a training resumes from, checked for intact files and a matching model.
 
-Shard 0 or the coordinator verifies every file before training starts. Other processes check the sizes, and verify only
-the files that they read. This module does not need torch; paceline/checkpoint/saved_tensors.py loads the tensors.
+It is chosen from a listing, and each process verifies the files that it reads as it loads them. This module does not
+need torch.
 """
 
 import json
 import logging
+import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint.manifest import SHARDED, WITH_SHARDED_OBJECTS, Manifest
-from paceline.checkpoint.part_report import shard_name
+from paceline.checkpoint.manifest import DAMAGE_NOTE, FROZEN, Manifest
+from paceline.checkpoint.part_report import SHARD, shard_name
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.checkpoint.storage.location import Advance, CheckpointLocation, ignore, verified
+from paceline.files.content import Content, Piece, PieceReader
 from paceline.model.signature import Signature
-from paceline_core.errors import CheckpointDamaged, ModelMismatch
+from paceline_core.errors import CheckpointDamaged, CheckpointSkipped, ModelMismatch, PacelineError
 from paceline_core.launch import NEWEST, Launch
 
 OTHER_KIND = (
@@ -28,7 +30,11 @@ log = logging.getLogger("paceline")
 
 
 class Restored:
-    """A checkpoint opened for reading. Opening raises CheckpointDamaged or CheckpointTooNew."""
+    """A checkpoint opened for reading. Opening raises CheckpointDamaged or CheckpointTooNew.
+
+    Damage in a file raises CheckpointSkipped. `paceline run` remembers that itself. In a cluster, the next attempt
+    chooses its own checkpoint, so the process that finds the damage `leaves_note`.
+    """
 
     def __init__(
         self,
@@ -36,6 +42,7 @@ class Restored:
         manifest: Manifest | None = None,
         passed_over: Sequence[str] = (),
         warns: bool = True,
+        leaves_note: bool = False,
     ) -> None:
         manifest = manifest or place.manifest()
         if manifest is None:
@@ -43,8 +50,8 @@ class Restored:
         self.place = place
         self.manifest = manifest
         self.passed_over = passed_over
-        self._stored = {file.name: file for file in manifest.files}
-        self._verified = set[str]()  # The files whose checksums have been verified.
+        self.stored = {file.name: file for file in manifest.files}
+        self._leaves_note = leaves_note
         self._root: CheckpointLocation | None = None  # The location of the training's other checkpoints.
         self.warns = warns  # Only one of the resuming processes logs warnings.
         # The state for all workers if their number has changed and they were at different data positions.
@@ -55,18 +62,17 @@ class Restored:
         """Return the checkpoint to resume from, if any. Raises CheckpointDamaged, CheckpointTooNew."""
         if launch.resume is None:
             return None
-        reads = launch.ordinal == 0
         if launch.resume != NEWEST:
             restored = cls(lookup.place_of(launch.resume))
-            restored.verify(reads)
+            if problems := lookup.problems(restored.place, restored.manifest, reads=False):
+                raise CheckpointDamaged("; ".join(problems))
         else:
             root = lookup.root(launch)
-            newest = None if root is None else lookup.newest(root, reads)
+            newest = None if root is None else lookup.newest(root, reads=False)
             if newest is None:
                 return None
-            restored = cls(*newest)
+            restored = cls(*newest, leaves_note=True)
             restored._root = root
-            restored._verified = set(restored._stored) if reads else set()
             for problem in restored.passed_over:
                 log.warning("skipping a checkpoint: %s", problem)
         restored.warns = launch.ordinal == 0
@@ -76,12 +82,6 @@ class Restored:
         """Have all workers resume from this state instead of their own."""
         self.common_state = state
 
-    def verify(self, reads: bool = True) -> None:
-        """Verify every file's checksum, or only its size if `reads` is False. Raises CheckpointDamaged."""
-        if problems := self.place.problems(self.manifest, reads):
-            raise CheckpointDamaged("; ".join(problems))
-        self._verified = set(self._stored) if reads else set()
-
     def follow(self, step: int) -> None:
         """Switch to this step's checkpoint if it exists. Used when shard 0 skipped the one that looked newest here."""
         location = None if self._root is None else lookup.of_step(self._root, step)
@@ -89,8 +89,7 @@ class Restored:
         if location is not None and manifest is not None:
             self.place = location
             self.manifest = manifest
-            self._stored = {file.name: file for file in manifest.files}
-            self._verified = set()
+            self.stored = {file.name: file for file in manifest.files}
 
     def worker_state(self, worker: int) -> bytes:
         """Return a worker's saved state, or b"" if it saved none. Raises CheckpointDamaged.
@@ -101,18 +100,12 @@ class Restored:
         if self.common_state is not None:
             return self.common_state
         name = f"worker-{min(worker, max(0, self.manifest.workers - 1))}.state"
-        if name not in self._stored:
-            return b""
-        with self.local(name) as path:
-            try:
-                return path.read_bytes()
-            except OSError as error:
-                raise CheckpointDamaged(f"{self.inside(name)}: cannot be read: {error.strerror}") from error
+        return self.read(name) if name in self.stored else b""
 
     @property
     def is_sharded(self) -> bool:
         """Return True for the checkpoint of a sharded model."""
-        return self.manifest.format in (SHARDED, WITH_SHARDED_OBJECTS)
+        return any(name.startswith(SHARD) for name in self.stored)
 
     def check_model(self, pair: int, signature: Signature, is_sharded: bool = False) -> None:
         """Raise ModelMismatch if the model or optimizer differs from the saved one. Can raise CheckpointDamaged.
@@ -146,31 +139,67 @@ class Restored:
     def files(self, pair: int, kind: str) -> list[str]:
         """Return an optimizer group's file names, one per writer. `kind` is `parameters`, `optimizer` or `tables`."""
         ordinals = range(self.manifest.shards)
-        names = (shard_name(ordinal, pair) if self.is_sharded else f"ps-{ordinal}.{pair}" for ordinal in ordinals)
+        is_sharded = self.is_sharded
+        names = (shard_name(ordinal, pair) if is_sharded else f"ps-{ordinal}.{pair}" for ordinal in ordinals)
         return [f"{name}.{kind}.safetensors" for name in names]
 
+    def frozen_files(self, pair: int) -> list[str]:
+        """Return the names of all files with an optimizer group's frozen weights."""
+        return [name for name in self.stored if f".{pair}{FROZEN}" in name]
+
+    def read(self, name: str) -> bytes:
+        """Return a verified file's bytes. Raises CheckpointDamaged."""
+        return b"".join(self._pieces(name))
+
     @contextmanager
-    def local(self, name: str, partly: bool = False) -> Iterator[Path]:
-        """Yield a local path to a verified file. Raises CheckpointDamaged.
+    def open(self, name: str, advance: Advance = ignore, may_skip: bool = False) -> Iterator[PieceReader]:
+        """Read a file once. Leaving the block verifies it, so nothing may use its data before.
 
-        If `partly` is True, verification is skipped, and the caller must call `check_verified` before it uses any data.
+        With `may_skip`, the caller either reads to the end or uses none of the data. Raises CheckpointDamaged.
         """
-        if name not in self._stored:
-            raise CheckpointDamaged(f"{self.inside(name)}: is not listed in the checkpoint's manifest")
-        with self.place.local(self._stored[name]) as path:
-            if not partly:
-                self.check_verified(name, path)
-            yield path
+        pieces = self._pieces(name, advance)
+        reader = PieceReader(pieces, self.stored[name].nbytes if name in self.stored else 0)
+        try:
+            yield reader
+        except PacelineError:
+            raise
+        except Exception as error:  # A damaged header can cause any error.
+            _drain(pieces)
+            if isinstance(error, ValueError | LookupError):
+                raise CheckpointDamaged(f"{self.inside(name)}: {error}") from error
+            raise
+        if not may_skip or reader.position == reader.nbytes:
+            _drain(pieces)
 
-    def check_verified(self, name: str, path: Path) -> None:
-        """Verify a file's size and checksum unless it is already verified. Raises CheckpointDamaged."""
-        if name not in self._verified:
-            nbytes = path.stat().st_size
-            where = self.inside(name)
-            checksum = partial(checkpoint_manifest.sha256, path)
-            if problem := checkpoint_manifest.difference(where, self._stored[name], nbytes, checksum):
-                raise CheckpointDamaged(problem)
-            self._verified.add(name)
+    @contextmanager
+    def local(self, name: str) -> Iterator[Path]:
+        """Yield a local path to a verified file, for random access. Raises CheckpointDamaged or OSError."""
+        if isinstance(self.place, Folder):
+            _drain(self._pieces(name))
+            yield self.place.path / name
+            return
+        with tempfile.TemporaryDirectory(prefix="paceline-checkpoint-") as folder:
+            with Path(folder, name).open("wb") as file:
+                file.writelines(self._pieces(name))
+            yield Path(folder, name)
+
+    def _pieces(self, name: str, advance: Advance = ignore) -> Iterator[Piece]:
+        if name not in self.stored:
+            raise CheckpointDamaged(f"{self.inside(name)}: is not listed in the checkpoint's manifest")
+        try:
+            yield from verified(self.place, self.stored[name], advance)
+        except CheckpointDamaged as error:
+            raise self.skipped(str(error)) from None
+
+    def skipped(self, problem: str) -> CheckpointDamaged:
+        """Have the next attempt skip this checkpoint, and return the error that ends this one."""
+        try:
+            if self._leaves_note and self.place.manifest() is not None:  # It may have been pruned.
+                self.place.write(DAMAGE_NOTE, Content.of(f"{problem}\n".encode()))
+        except (OSError, PacelineError) as error:
+            if DAMAGE_NOTE not in self.place.sizes():  # Another process may have written it at the same time.
+                return CheckpointDamaged(f"{problem}; move that checkpoint away, because it cannot be marked: {error}")
+        return CheckpointSkipped(problem)
 
     def inside(self, name: str) -> str:
         """Return a file's path or URL, for messages."""
@@ -179,8 +208,10 @@ class Restored:
     def signature(self, pair: int) -> Signature:
         """Return the saved signature of an optimizer group. Raises CheckpointDamaged."""
         name = f"pair-{pair}.json"
-        with self.local(name) as path:
-            try:
-                return Signature.from_json(json.loads(path.read_text()))
-            except (OSError, ValueError) as error:
-                raise CheckpointDamaged(f"{self.inside(name)}: {error}") from error
+        with self.open(name) as file:
+            return Signature.from_json(json.loads(file.read(file.nbytes)))
+
+
+def _drain(pieces: Iterator[Piece]) -> None:
+    for _ in pieces:
+        pass

@@ -1,6 +1,5 @@
 """Find the checkpoint, if any, that a shard or coordinator resumes from."""
 
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -14,23 +13,21 @@ from paceline_core.launch import NEWEST, Launch
 
 @dataclass(frozen=True)
 class ResumePoint:
-    """A server's starting state: the restored checkpoint, if any, and the seconds it took to read."""
+    """A server's starting state: the restored checkpoint, if any."""
 
     restored: Restored | None
-    seconds: float
     newest: Manifest | None = None  # For a replacement coordinator: the newest checkpoint saved so far.
     probe: str | None = None  # The probe that the other writers must find in the checkpoint folder.
 
     @classmethod
     def of(cls, launch: Launch) -> "ResumePoint":
-        """Find and verify the checkpoint to resume from. Call this before starting anything else.
+        """Find the checkpoint to resume from. Call this before starting anything else.
 
         Raises CheckpointDamaged, StoreUnreachable, or UsageError for an incompatible checkpoint or an unusable folder.
         """
         if launch.in_place:
             return _in_place(launch)
         root = lookup.root(launch)
-        began = time.monotonic()
         if root is not None and launch.ordinal == 0:
             if launch.resume is None:
                 _check_unused(root)
@@ -44,9 +41,8 @@ class ResumePoint:
             raise UsageError(str(error)) from None
         if restored is not None and launch.ordinal == 0 and _world_size_changed(restored, launch):
             _adapt_to_world_size(restored, launch)
-        seconds = time.monotonic() - began
         probe = folder_probe.publish(launch, resumes=restored is not None) if launch.ordinal == 0 else None
-        return cls(restored, seconds, probe=probe)
+        return cls(restored, probe=probe)
 
     @property
     def step(self) -> int:
@@ -75,7 +71,7 @@ def _in_place(launch: Launch) -> ResumePoint:
             restored = None if newest is None else Restored(*newest)
         elif launch.resume is not None:
             restored = Restored(lookup.place_of(launch.resume).at_once())
-    return ResumePoint(restored, 0.0, None if newest is None else newest[1])
+    return ResumePoint(restored, None if newest is None else newest[1])
 
 
 def _world_size_changed(restored: Restored, launch: Launch) -> bool:

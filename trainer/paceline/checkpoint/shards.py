@@ -1,32 +1,31 @@
-"""Write and read the files of a sharded model's checkpoint, which has format 2 or 4.
+"""Write and read the files of a sharded model's checkpoint, which has format 2, 4 or 5.
 
     shard-2.0.parameters.safetensors   worker 2's chunks of the first optimizer group's model, under the model's names
     shard-2.0.optimizer.safetensors    its chunks of the optimizer state, named `parameter index:key`
     shard-2.0.objects.safetensors      in format 4, its chunks of registered objects; only the first group has it
+    shard-2.0.frozen-0.safetensors     in format 5, its chunks of frozen weights; see frozen_files.py
     shard-2.0.json                     the index: every tensor of the group, and the chunk of it that these files hold
 
-torch.distributed.checkpoint works out which parts of the saved chunks make up a worker's own. The indexes are small, so
-a worker reads only those tensor files that it needs, and with the same layout mostly its own.
+The indexes are small, so a worker reads only those tensor files that it needs, and with the same layout only its own.
 """
 
-import math
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 import torch
-from safetensors.torch import save_file
 
-from paceline.checkpoint import saved_tensors, weights
+from paceline.checkpoint import frozen_files, saved_tensors, weights
+from paceline.checkpoint.frozen_files import FrozenFile, FrozenPart
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import OBJECTS_FILE, shard_name
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
-from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.model import sharded_weights
+from paceline.files.content import Content
+from paceline.model import sharded_weights, tensor_files
 from paceline.model.sharded_weights import Placement
-from paceline.telemetry import json_text
 from paceline_core import finiteness
 from paceline_core.errors import CheckpointDamaged
 
@@ -50,6 +49,7 @@ class Index(msgspec.Struct, frozen=True, omit_defaults=True):
     optimizer: dict[str, Entry]
     values: dict[str, Any]
     objects: dict[str, Entry] = msgspec.field(default_factory=dict)
+    frozen: dict[str, str] = msgspec.field(default_factory=dict)  # The file of each frozen parameter.
 
 
 class Target(NamedTuple):
@@ -75,9 +75,14 @@ class Chunks:
         }
         return sharded_weights.metadata(placements)
 
-    def save(self, path: Path) -> None:
-        """Write the safetensors file."""
-        save_file(self.tensors, path, self.metadata())
+    def content(self) -> Content:
+        """Return the safetensors file."""
+        return tensor_files.content(self.tensors, self.metadata())
+
+    def frozen_files(self, prefix: str, keys: Iterable[str]) -> list[FrozenFile]:
+        """Divide this worker's chunks of these tensors into files."""
+        files = frozen_files.divide(prefix, {key: self.tensors[key] for key in keys if key in self.tensors})
+        return [replace(file, metadata=replace(self, tensors=dict(file.tensors)).metadata()) for file in files]
 
 
 @dataclass
@@ -94,27 +99,24 @@ class ShardPart:
     trained: tuple[str, ...]  # The keys of the parameters that must be finite.
     signature: Mapping[str, Any] | None  # Only the first worker has it.
     objects: Chunks | None = None
+    frozen: Sequence[FrozenPart] = ()
+    started: Sequence[Future[StoredFile]] = ()
 
-    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
-        """Write the files. Raises ValueError for non-finite weights, or a storage error."""
+    def contents(self, ordinal: int) -> dict[str, Content]:
+        """Return the files of the chunks that are not frozen, and the index."""
         tensors = self.parameters.tensors
         if name := weights.first_not_finite(((key, tensors[key]) for key in self.trained if key in tensors), ()):
             raise ValueError(finiteness.of_weights(name))
-        where.check_replaceable()
         prefix = shard_name(ordinal, self.pair)
         objects = self.objects.entries if self.objects else {}
-        index = msgspec.json.encode(Index(self.parameters.entries, self.optimizer.entries, self.values, objects))
-        files = [
-            where.write(f"{prefix}.parameters.safetensors", self.parameters.save),
-            where.write(f"{prefix}.optimizer.safetensors", self.optimizer.save),
-            where.write(f"{prefix}.json", lambda path: path.write_bytes(index)),
-        ]
-        if self.objects is not None:
-            files.append(where.write(prefix + OBJECTS_FILE, self.objects.save))
-        if self.signature is not None:
-            signature = json_text.dumps(self.signature)
-            files.append(where.write(f"pair-{self.pair}.json", lambda path: path.write_text(signature)))
-        return files
+        frozen = {key: file.name for file in self.frozen for key in file.tensors}
+        index = Index(self.parameters.entries, self.optimizer.entries, self.values, objects, frozen)
+        return {
+            f"{prefix}.parameters.safetensors": self.parameters.content(),
+            f"{prefix}.optimizer.safetensors": self.optimizer.content(),
+            f"{prefix}.json": Content.of(msgspec.json.encode(index)),
+            **({prefix + OBJECTS_FILE: self.objects.content()} if self.objects else {}),
+        }
 
 
 class ShardReader:
@@ -123,7 +125,8 @@ class ShardReader:
     The constructor and `fill` raise CheckpointDamaged.
     """
 
-    def __init__(self, restored: Restored, pair: int, rank: int) -> None:
+    def __init__(self, restored: Restored, pair: int, rank: int, progress: ProgressReporter) -> None:
+        self._progress = progress
         self._restored = restored
         self._pair = pair
         count = restored.manifest.shards
@@ -137,43 +140,48 @@ class ShardReader:
         for ordinal in self._order:
             if not missing:
                 return
-            entries = getattr(self._index(ordinal), kind)
-            reads = [read for key in missing if key in entries for read in _reads(key, entries[key], targets[key])]
-            if not reads:
-                continue
-            name = f"{shard_name(ordinal, self._pair)}.{kind}.safetensors"
-            with self._restored.local(name) as path:
-                for read in reads:
-                    key = read.dest_index.fqn
-                    # Each mapping ends at once, so that what was read does not stay in this process's memory.
-                    with saved_tensors.opened(self._restored, name, path) as file:
-                        region = _region(read.storage_offsets, read.lengths)
-                        targets[key].values[_region(read.dest_offsets, read.lengths)] = file.get_tensor(key)[region]
-                    missing[key] -= math.prod(read.lengths)
+            index = self.index if ordinal == self._order[0] else self._index(ordinal)
+            entries: dict[str, Entry] = getattr(index, kind)
+            overlaps = {key: _overlap(entries[key], targets[key]) for key in missing if key in entries}
+            wanted = {key: regions for key, regions in overlaps.items() if regions is not None}
+            usual = f"{shard_name(ordinal, self._pair)}.{kind}.safetensors"
+            for name in sorted({index.frozen.get(key, usual) if kind == "parameters" else usual for key in wanted}):
+                with saved_tensors.opened(self._restored, name, self._progress) as file:
+                    for info in (info for info in file if info.name in wanted):
+                        saved, own = wanted[info.name]
+                        target = targets[info.name].values[own]
+                        if (tuple(target.shape), str(target.dtype)) == (info.shape, f"torch.{info.dtype}"):
+                            file.fill(target)
+                        else:
+                            target.copy_(_as(file.load(info), target.dtype)[saved])
+                        missing[info.name] -= target.numel()
             missing = {key: count for key, count in missing.items() if count}
         if missing:
             raise CheckpointDamaged(f"{self._restored.place}: parts of {next(iter(missing))} are missing")
 
     def _index(self, ordinal: int) -> Index:
-        name = f"{shard_name(ordinal, self._pair)}.json"
-        with self._restored.local(name) as path:
-            try:
-                return msgspec.json.decode(path.read_bytes(), type=Index)
-            except (OSError, ValueError) as error:
-                raise CheckpointDamaged(f"{self._restored.inside(name)}: {error}") from error
+        with self._restored.open(f"{shard_name(ordinal, self._pair)}.json") as file:
+            return msgspec.json.decode(file.read(file.nbytes), type=Index)
 
 
-def _reads(key: str, entry: Entry, target: Target) -> Iterator[Any]:
-    """Yield the ReadItem for the overlap of a saved chunk and a worker's own, if there is one."""
-    from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, TensorProperties, TensorStorageMetadata
-    from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
+def _overlap(entry: Entry, target: Target) -> tuple[tuple[slice, ...], tuple[slice, ...]] | None:
+    """Return what a saved chunk and a worker's own have in common, as an index into each, or None."""
+    if entry.sizes is None:
+        return None
+    saved = []
+    own = []
+    for offset, size, first, length in zip(
+        entry.offsets, entry.sizes, target.offsets, target.values.shape, strict=True
+    ):
+        start = max(offset, first)
+        stop = min(offset + size, first + length)
+        if start >= stop:
+            return None
+        saved.append(slice(start - offset, stop - offset))
+        own.append(slice(start - first, stop - first))
+    return tuple(saved), tuple(own)
 
-    if entry.sizes is not None and all(entry.sizes):
-        chunk = ChunkStorageMetadata(torch.Size(entry.offsets), torch.Size(entry.sizes))
-        saved = TensorStorageMetadata(TensorProperties(target.values.dtype), torch.Size(entry.shape), [chunk])
-        own = ChunkStorageMetadata(torch.Size(target.offsets), target.values.shape)
-        yield from create_read_items_for_chunk_list(key, saved, [own])
 
-
-def _region(offsets: torch.Size, lengths: torch.Size) -> tuple[slice, ...]:
-    return tuple(slice(start, start + length) for start, length in zip(offsets, lengths, strict=True))
+def _as(stored: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """Undo `storable`."""
+    return torch.view_as_complex(stored) if dtype is torch.complex128 else stored

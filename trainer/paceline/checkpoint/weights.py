@@ -1,23 +1,17 @@
 """Save and load weights. Each shard writes its slices, and paceline/model/merged_weights.py merges them per model."""
 
-import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
 import torch
-from safetensors import TensorSpec, serialize_file
-from safetensors.torch import load_file
 
-from paceline.checkpoint.manifest import WHOLE
 from paceline.checkpoint.part_report import TABLES_KIND
 from paceline.checkpoint.restore import Restored
-from paceline.files import private_writing
-from paceline.files.safetensors_errors import as_os_errors
-from paceline.model import merged_weights, sharded_weights
+from paceline.model import merged_weights, safetensors_files, sharded_weights, tensor_files
 from paceline.model.merged_weights import ServerFiles
 from paceline.model.signature import Signature
-from paceline.model.tensor_bytes import Data, storable
+from paceline.model.tensor_bytes import Data
 from paceline.terminal import script_warnings
 from paceline.terminal.text import size_text
 from paceline_core.errors import CheckpointDamaged
@@ -26,25 +20,8 @@ from paceline_core.results_policy import HELD_BYTES, TOO_LARGE_NOTE, is_stored
 
 
 def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, str] | None = None) -> None:
-    """Write a safetensors file atomically, without copying contiguous CPU tensors. Raises OSError.
-
-    Tensors that share memory are each stored in full.
-    """
-    temporary = path.with_suffix(".tmp")
-    cpu_tensors = {name: storable(tensor.detach().cpu()).contiguous() for name, tensor in tensors.items()}
-    specs = {
-        name: TensorSpec(
-            dtype=str(tensor.dtype).removeprefix("torch."),
-            shape=tensor.shape,
-            data_ptr=tensor.data_ptr(),
-            data_len=tensor.nbytes,
-        )
-        for name, tensor in cpu_tensors.items()
-    }
-    with as_os_errors(path):
-        serialize_file(specs, temporary, metadata)
-    private_writing.set_mode(temporary)
-    os.replace(temporary, path)
+    """Write a safetensors file atomically, without copying the tensors. Raises OSError."""
+    safetensors_files.write(path, tensor_files.content(tensors, metadata))
 
 
 def final_folder(launch: Launch, nbytes: int) -> Path | None:
@@ -77,27 +54,28 @@ def first_not_finite(
 
 
 def untrained_tensors(signature: Signature, bytes_by_name: Mapping[str, Data]) -> dict[str, torch.Tensor]:
-    """Rebuild frozen parameters and buffers from their bytes, keyed by name."""
+    """Return frozen parameters and buffers by name, as views of their bytes if possible. A missing one is zero."""
     tensors = {}
     for info in signature.untrained:
         dtype = getattr(torch, info.dtype)
-        data = bytes_by_name.get(info.name, b"")
-        flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
-        tensors[info.name] = flat.view(info.shape)
+        data = memoryview(bytes_by_name.get(info.name, b""))
+        if not data:
+            tensors[info.name] = torch.zeros(info.shape, dtype=dtype, device="cpu")
+            continue
+        flat = torch.frombuffer(bytearray(data) if data.readonly else data, dtype=torch.uint8)
+        aligned = flat.clone() if flat.data_ptr() % dtype.itemsize else flat
+        tensors[info.name] = aligned.view(dtype).view(info.shape)
     return tensors
 
 
 def export(restored: Restored, path: Path) -> int:
     """Write the weights of a checkpoint's first model, and return their number. Raises CheckpointDamaged, OSError."""
-    if restored.manifest.format == WHOLE:
-        tensors = of_checkpoint(restored)
-        save(tensors, path)
-        return len(tensors)
     pairs = [pair for pair in range(len(restored.manifest.versions)) if restored.signature(pair).model == 0]
     with ExitStack() as files:
 
         def paths(pair: int, kind: str) -> list[Path]:
-            return [files.enter_context(restored.local(name)) for name in restored.files(pair, kind)]
+            names = restored.files(pair, kind) + (restored.frozen_files(pair) if kind == "parameters" else [])
+            return [files.enter_context(restored.local(name)) for name in names]
 
         def of_servers(pair: int) -> ServerFiles:
             signature = restored.signature(pair)
@@ -113,22 +91,6 @@ def export(restored: Restored, path: Path) -> int:
             raise CheckpointDamaged(f"{restored.place}: {error}") from error
 
 
-def of_checkpoint(restored: Restored) -> dict[str, torch.Tensor]:
-    """Return the state dict of the first model in a whole model's checkpoint. Raises CheckpointDamaged."""
-    state_dict: dict[str, torch.Tensor] = {}
-    for pair in range(len(restored.manifest.versions)):
-        signature = restored.signature(pair)
-        if signature.model != 0:
-            continue
-        pieces: dict[str, torch.Tensor] = {}
-        for name in restored.files(pair, "parameters"):
-            with restored.local(name) as part:
-                pieces |= load_file(part)
-        state_dict |= _untrained(signature, pieces) | _trained(signature, pieces)
-        state_dict |= {alias: state_dict[name] for alias, name in signature.aliases.items() if name in state_dict}
-    return state_dict
-
-
 def _is_real(tensor: torch.Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
@@ -136,21 +98,3 @@ def _is_real(tensor: torch.Tensor) -> bool:
 def _wide(tensor: torch.Tensor) -> torch.Tensor:
     """Convert one-byte dtypes, which do not support `isfinite`, to float32."""
     return tensor.float() if tensor.element_size() == 1 else tensor
-
-
-def _trained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    slices_by_index: dict[int, list[tuple[int, torch.Tensor]]] = {}
-    for name, piece in pieces.items():
-        index, colon, start = name.partition(":")
-        if colon and index.isdigit():
-            slices_by_index.setdefault(int(index), []).append((int(start), piece))
-    tensors = {}
-    for i, info in enumerate(signature.parameters):
-        slices = [piece for _, piece in sorted(slices_by_index.get(i, []), key=lambda item: item[0])]
-        empty = torch.empty(0, dtype=getattr(torch, info.dtype), device="cpu")
-        tensors[info.name] = torch.cat(slices or [empty]).view(info.shape)
-    return tensors
-
-
-def _untrained(signature: Signature, pieces: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    return {info.name: pieces[info.name] for info in signature.untrained if info.name not in signature.transient}

@@ -23,19 +23,20 @@ def as_spec_errors() -> Iterator[None]:
         raise SpecError([str(error)]) from None
 
 
-def checkpoint_of(location: CheckpointLocation) -> CheckpointLocation:
+def checkpoint_of(location: CheckpointLocation, reads: bool = True) -> CheckpointLocation:
     """Resolve a location to a checkpoint: the location itself, or the newest intact checkpoint in it.
 
-    Like the commands in this module, it raises SpecError, StoreRefused or StoreUnreachable.
+    If `reads` is False, only the sizes are checked. Like the commands in this module, it raises SpecError,
+    StoreRefused or StoreUnreachable.
     """
     manifest = _manifest(location)
     if manifest is not None:
-        if problems := location.problems(manifest):
+        if problems := lookup.problems(location, manifest, reads):
             raise SpecError(problems)
         return location
     root = root_of(location)
     try:
-        newest = lookup.newest(root)
+        newest = lookup.newest(root, reads)
     except CheckpointDamaged as error:
         raise SpecError([f"{root}: all checkpoints are corrupt: {error}"]) from None
     except CheckpointTooNew as error:
@@ -156,4 +157,4 @@ def _problems(location: CheckpointLocation) -> Sequence[str]:
         manifest = location.manifest()
     except (CheckpointDamaged, CheckpointTooNew) as error:
         return [str(error)]
-    return location.problems(manifest) if manifest else [f"{location}: has no manifest"]
+    return lookup.problems(location, manifest) if manifest else [f"{location}: has no manifest"]

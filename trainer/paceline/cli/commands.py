@@ -240,7 +240,7 @@ def _validate(options: argparse.Namespace) -> int:
 
 def _run(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
-    from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of
+    from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of, root_of
     from paceline.launcher.output.background_output import in_background
     from paceline.launcher.output.display import JsonDisplay, TextDisplay
     from paceline.launcher.planned_kills import PlannedKill
@@ -255,7 +255,7 @@ def _run(options: argparse.Namespace) -> int:
         location = place_of(options.resume) if options.resume else None
         if location is None and options.replay is None:
             location = earlier_checkpoints(training)
-        resume = location and checkpoint_of(location)
+        resume = location and checkpoint_of(location, reads=False)
     timeouts = _timeouts()
     folder = options.run_dir or new_folder(training.metadata.name)
     request = Request(
@@ -270,6 +270,7 @@ def _run(options: argparse.Namespace) -> int:
         options.port,
         options.metrics_port,
         timeouts=timeouts,
+        resume_root=root_of(location) if location and location != resume else None,
     )
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731

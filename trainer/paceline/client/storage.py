@@ -16,6 +16,7 @@ from paceline.client import pod_settings, shared_claims
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
+from paceline.files.content import Content
 from paceline.launcher import volume_files
 from paceline.manifest.scripts import default_image
 from paceline.reports.sources import saved_reports
@@ -125,7 +126,7 @@ class Storage:
         """Write a small file atomically. Raises SpecError."""
         if self.pod is None:
             with self._explained():
-                lookup.place_of(self.folder).at_once().write(name, lambda path: path.write_bytes(data))
+                lookup.place_of(self.folder).at_once().write(name, Content.of(data))
             return
         with tempfile.TemporaryFile() as source:
             source.write(data)

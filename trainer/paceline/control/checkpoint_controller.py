@@ -65,7 +65,7 @@ class CheckpointController:
             self._completion = Completion(launch, root, policy.keep, parts, absent, store.firsts, record)
             self.operations[AwaitCheckpoint] = partial(self._answer_ending, self._completion)
         if self.restored is not None:
-            record.resumed(self.restored.manifest, resume_point.seconds, len(self.restored.passed_over))
+            record.resumed(self.restored.manifest, parts, len(self.restored.passed_over))
             store.set_firsts(self.restored.manifest.store)
         if newest is not None:
             record.known(newest)
@@ -88,8 +88,11 @@ class CheckpointController:
         return self._completion is not None and (self._requested or self._completion.is_owed) and self.idle()
 
     def add_part(self, ordinal: int, report: PartReport) -> None:
-        """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
-        if self._completion is not None:
+        """Handle a process's report on its part of a save or restore. Raises ProtocolError."""
+        if report.progress is not None:
+            if report.progress.is_restore or not self.idle():  # The save may have been abandoned.
+                self._record.progressed(ordinal, report.step, report.progress)
+        elif self._completion is not None:
             self._completion.add_part(ordinal, report)
 
     def add_worker_state(self, worker: int, step: int, data: bytes | memoryview | str) -> None:

@@ -183,6 +183,12 @@ class ResumeLocation(Request[str | None], frozen=True, tag="resume"):
     """Return the location of the checkpoint that the training resumes from."""
 
 
+class AwaitRestore(Request[bool], frozen=True, tag="restored"):
+    """Wait briefly for the other workers to read their shares of an optimizer group. The answer is True to continue."""
+
+    group: Group
+
+
 # Forming and repairing a ring.
 
 

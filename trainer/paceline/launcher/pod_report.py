@@ -14,6 +14,7 @@ from pathlib import Path
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.files.content import Content
 from paceline.launcher.pod_output import DRAIN_SECONDS, PodOutput, start_without_signals
 from paceline.manifest.scripts import to_yaml
 from paceline.reports.sources.run_folders import MANIFEST, STATUS
@@ -128,4 +129,4 @@ def of_pod(environment: Mapping[str, str], output: PodOutput) -> PodReport | Non
 
 
 def _write(location: CheckpointLocation, name: str, data: bytes) -> None:
-    location.write(name, lambda path: path.write_bytes(data))
+    location.write(name, Content.of(data))

@@ -49,6 +49,7 @@ class Request:
     timeouts: Timeouts = field(default_factory=Timeouts)
     extra: Mapping[str, str] = field(default_factory=dict)  # More variables for every process.
     run_id: str = field(default_factory=lambda: secrets.token_hex(16))
+    resume_root: CheckpointLocation | None = None  # Where `resume` is the newest, unless the user named that one.
 
     @property
     def container(self) -> Container:

@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
 from paceline.checkpoint.storage.location import CheckpointLocation
@@ -32,7 +33,7 @@ from paceline.reports.sources.run_folders import MANIFEST
 from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command
 from paceline_core import restart_policy
-from paceline_core.errors import PacelineError
+from paceline_core.errors import CheckpointDamaged, PacelineError
 from paceline_core.goodput import Loss
 from paceline_core.restart_policy import NEEDS_REPLACEMENT
 
@@ -71,6 +72,8 @@ class RunHistory:
         self.first_request = request
         # Read the step now, because that checkpoint may later be deleted or truncated.
         self._begins_at = request.resumed_step or 0
+        self._resumed = request.resume.manifest() if request.resume else None  # In the current attempt.
+        self._damaged: list[Manifest] = []
         self._attempt = 1
         self._counted = 0  # Restarts that count against the limit.
         # (total, productive, lost by reason) seconds of each earlier attempt.
@@ -201,6 +204,8 @@ class RunHistory:
 
     def should_restart_all(self, failure: Mapping[str, Any]) -> bool:
         """Return True if all processes should be restarted after this failure."""
+        if failure["kind"] == restart_policy.CHECKPOINT_SKIPPED:
+            return self.request.resume != self.first_request.resume or self.request.resume_root is not None
         return bool(failure.get("restart")) and self._can_resume and self._may_restart(self._is_counted(failure))
 
     def prepare_restart(
@@ -216,12 +221,17 @@ class RunHistory:
         """
         counted = self._is_counted(failure)  # Reading the checkpoints can take long.
         self._enable_dry_run(failure["kind"])
+        if failure["kind"] == restart_policy.CHECKPOINT_SKIPPED:
+            self._skip_checkpoint()
         # A script that is about to distribute a sharded model still looks native, and may have checkpoints.
         saves_itself = self.is_native and self._spec.checkpoint is None
-        newest = None if saves_itself else lookup.newest(checkpoints_of(self.request))
+        newest = (
+            None if saves_itself else lookup.newest(checkpoints_of(self.request), reads=False, damaged=self._damaged)
+        )
         if newest is not None and newest[1].step < self._begins_at:  # It predates this run, and may belong to another.
             newest = None
         self.request = self.first_request if newest is None else replace(self.first_request, resume=newest[0])
+        self._resumed = self.request.resume.manifest() if self.request.resume else None
         problems = newest[2] if newest else []
         step = self.request.resumed_step
         count = self._record(Restart(failure["replica"], failure["message"], False, step, self.seconds()), counted)
@@ -235,6 +245,18 @@ class RunHistory:
         origin = "the start of the script" if self.is_native and step is None else origin
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
         return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
+
+    def _skip_checkpoint(self) -> None:
+        """Rule out this attempt's checkpoint. If the run began with it, the one before becomes its beginning."""
+        if self._resumed is None or self._resumed in self._damaged:
+            raise CheckpointDamaged(f"{self.request.resume}: no other checkpoint is left")
+        self._damaged.append(self._resumed)
+        first = self.first_request
+        if self.request.resume == first.resume and first.resume_root is not None:
+            previous = lookup.newest(first.resume_root, reads=False, damaged=self._damaged)
+            if previous is not None:
+                self.first_request = replace(first, resume=previous[0])
+                self._begins_at = previous[1].step
 
     def goodput(self, last: Mapping[str, Any] | None) -> dict[str, Any] | None:
         """Return the whole run's goodput, from server 0's final report (`last`) and those of earlier attempts."""

@@ -135,7 +135,8 @@ def write_model(groups: Sequence[ServerFiles], path: Path) -> Written:
                 non_finite.add(name)
             yield data
 
-    safetensors_files.write(path, (_storable(replace(each.info, name=name)) for name, each in named.items()), pieces)
+    infos = (_storable(replace(each.info, name=name)) for name, each in named.items())
+    safetensors_files.write(path, safetensors_files.encode(infos, pieces))
     in_order = sorted(tensors, key=lambda name: not tensors[name].is_trained)
     return Written(len(named), next((name for name in in_order if name in non_finite), None))
 

@@ -46,7 +46,8 @@ def join(files: Iterable[Path], target: Path) -> int:
             for name in placement.names:
                 infos[name] = replace(tensors[key].info, name=name, shape=placement.shape)
                 chunks.setdefault(name, {}).setdefault(placement.saved_offsets, tensors[key])
-    safetensors_files.write(target, infos.values(), lambda name: _pieces(infos[name], chunks[name]))
+    content = safetensors_files.encode(infos.values(), lambda name: _pieces(infos[name], chunks[name]))
+    safetensors_files.write(target, content)
     return len(infos)
 
 

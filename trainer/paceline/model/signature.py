@@ -13,6 +13,9 @@ ITEM_BYTES = {
     **dict.fromkeys(("int64", "float64", "complex64"), 8),
     "complex128": 16,
 }
+# Files can also hold these, for example in an optimizer's state.
+STORED_ITEM_BYTES = ITEM_BYTES | {"uint16": 2, "uint32": 4, "uint64": 8}
+STORED_ITEM_BYTES |= dict.fromkeys(("float8_e4m3fnuz", "float8_e5m2fnuz", "float8_e8m0fnu"), 1)
 MAX_BYTES = 1 << 48  # Per tensor.
 TRAINABLE = ("float64", "float32", "bfloat16", "float16")
 TABLE_FIELDS = ("tables", "table_groups")  # Left out of the JSON of a model without tables.
@@ -37,7 +40,7 @@ class TensorInfo:
     @property
     def nbytes(self) -> int:
         """Return the size in bytes."""
-        return self.numel * ITEM_BYTES[self.dtype]
+        return self.numel * STORED_ITEM_BYTES[self.dtype]
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ import torch
 
 from paceline._torch import device as devices
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
+from paceline.backends.all_reduce.group_restore import Peers
 from paceline.backends.all_reduce.member import RingMember, check_same_model, meet
 from paceline.backends.all_reduce.reducer import Reducer
 from paceline.backends.all_reduce.repair.data_shares import DataShares
@@ -124,7 +125,8 @@ class AllReduceBackend(TrainingBackend):
         process_group = self._recovery.new_group()
         is_replacement = self._recovery.takes_over(len(self._groups))
         step, restored = self._checkpoints.add(len(self._groups), optimizer)
-        self._state.add(model, optimizer, signature, self._reducer_of, restored)
+        peers = Peers(process_group, self._checkpoints.reading(len(self._groups)))
+        self._state.add(model, optimizer, signature, self._reducer_of, restored, peers)
         names = [info.name for info in signature.parameters]
         gradients = self.launch.spec.gradients
         policy = BucketPolicy.of(gradients, self.launch.world_size)

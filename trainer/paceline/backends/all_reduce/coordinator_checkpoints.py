@@ -18,9 +18,13 @@ from paceline.control import store_requests as requests
 from paceline.control.checkpoint_controller import CheckpointController
 from paceline.control.journal import SAVE_ANSWERS, StepAnswered
 from paceline.control.key_value_store import KeyValueStore, Requester
-from paceline.control.membership import Membership
+from paceline.control.membership import Membership, worker_names
 from paceline.control.store_requests import AfterStep
+from paceline_core import limits
+from paceline_core.errors import PeerLost
 from paceline_core.launch import Launch
+
+ANSWER_SECONDS = 1.0  # A worker that waits for the others to read gets an answer this often.
 
 
 class CoordinatorCheckpoints(CheckpointController):
@@ -49,6 +53,8 @@ class CoordinatorCheckpoints(CheckpointController):
             unsaved=lambda: self._answered > resume_point.step,
         )
         self._has_replacement = has_replacement
+        self._launch = launch
+        self._reading: dict[int, set[int]] = {}  # By optimizer group, the workers that are reading the checkpoint.
         self._lock = threading.Lock()
         self._answered = resume_point.step
         self._answers = {
@@ -58,6 +64,7 @@ class CoordinatorCheckpoints(CheckpointController):
             requests.StepEnded: self._save,
             requests.PartSaved: self._saved,
             requests.ResumeLocation: self._resume,
+            requests.AwaitRestore: self._have_all_read,
         }
         if resume_point.probe is not None:
             store.keys.set(folder_probe.KEY, resume_point.probe.encode())
@@ -94,9 +101,27 @@ class CoordinatorCheckpoints(CheckpointController):
             del self._answers[min(self._answers)]
 
     def _saved(self, requester: Requester, request: requests.PartSaved) -> None:
-        """Handle a worker's report that it wrote its part or failed to."""
-        if self._completion is not None:
-            self._completion.add_part(requester.worker, request.part)
+        self.add_part(requester.worker, request.part)
+
+    def _have_all_read(self, requester: Requester, request: requests.AwaitRestore) -> bool:
+        """Keep a worker out of the next collective, whose timeout is fixed, for as long as others read and advance.
+
+        If a process is lost, that collective reports it.
+        """
+        membership = self._membership
+        with membership.changed:
+            reading = self._reading.setdefault(request.group, set(range(self._launch.world_size)))
+            reading.discard(requester.worker)
+            if not reading:
+                membership.changed.notify_all()
+            if self._launch.in_place or membership.wait_or_fail(lambda: not reading, ANSWER_SECONDS, requester.channel):
+                return True
+            if membership.presence(0.0)[1] or membership.exited() or membership.left or membership.replacements:
+                return True
+            limit = self._launch.start_limit
+            if time.monotonic() > self._record.advanced + limit:
+                raise PeerLost(f"{worker_names(reading)} read nothing of the checkpoint for {limits.words(limit)}")
+            return False
 
     def _resume(self, *_: object) -> str | None:
         """Return the location of the checkpoint that the training resumes from, if any."""

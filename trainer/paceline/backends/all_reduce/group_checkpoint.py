@@ -1,10 +1,10 @@
-"""Save and restore one optimizer group of a ring.
+"""Save one optimizer group of a ring.
 
 Every worker holds the whole model, and writes the slices that a parameter server of its rank would hold, in the same
 files. A checkpoint can therefore be resumed in either topology.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,9 +12,9 @@ import torch
 
 from paceline._torch.tensors import uncompiled
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
-from paceline.checkpoint import part_writer, saved_tensors
+from paceline.checkpoint import frozen_files, part_writer
+from paceline.checkpoint.frozen_files import FrozenFile, FrozenFiles
 from paceline.checkpoint.part_writer import Part
-from paceline.checkpoint.restore import Restored
 from paceline.model import optimizer_state, optimizers
 from paceline.model.description import describe, trained_parameters
 from paceline.model.signature import Signature
@@ -26,22 +26,28 @@ WHOLE = 1 << 62  # A slice size at which no parameter is split.
 FLAT = "flat:"  # Marks a flat state with one element per element of its parameter, which must not be reshaped.
 
 
-def share(launch: Launch, groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Part:
+def share(
+    launch: Launch, groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int, frozen: FrozenFiles
+) -> Part:
     """Copy this worker's share of a group. Raises UsageError if the model has changed since it was distributed."""
     group = groups[number]
     signature = signatures[number]
     first = launch.ordinal == 0
     _check_unchanged(group, signature, described_now(groups, signatures, number))
     parameters = trained_parameters(group.optimizer)  # The group learns of added ones only in its next step.
-    slices = _slices(launch, signature)
+    whole = _frozen_in(group.optimizer)
+    slices = [cut for cut in _slices(launch, signature) if cut.parameter not in whole]
     tensors = {
         f"{cut.parameter}:{cut.start}": part_writer.copy(_piece(parameters[cut.parameter], cut)) for cut in slices
     }
+    files = frozen_files_of(group.model, group.optimizer, signature, number) if first else []
     if first:
-        tensors |= {name: part_writer.copy(tensor) for name, tensor in untrained(group.model, signature).items()}
+        buffers = frozen_files.without(untrained(group.model, signature), files)
+        tensors |= {name: part_writer.copy(tensor) for name, tensor in buffers.items()}
+    taken = [frozen.take(file, part_writer.copy) for file in files]
     step = sum(each.number for each in groups)
     described = signature.to_json() if first else None
-    return Part(step, number, len(groups), group.number, tensors, _states(group, slices), described)
+    return Part(step, number, len(groups), group.number, tensors, _states(group, slices), described, taken)
 
 
 def described_now(groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Signature:
@@ -53,51 +59,35 @@ def described_now(groups: Sequence[RingOptimizer], signatures: Sequence[Signatur
     return replace(now, settings=first.settings + first.settings[:1] * (len(now.settings) - len(first.settings)))
 
 
-def with_state(part: Part, launch: Launch, group: RingOptimizer, signature: Signature) -> Part:
+def with_state(part: Part, group: RingOptimizer) -> Part:
     """Return the part with the optimizer's current state."""
-    return replace(part, optimizer=_states(group, _slices(launch, signature)))
+    return replace(part, optimizer=_states(group, [cut for cut, _ in part.optimizer]))
 
 
-def with_changed(part: Part, signature: Signature, changed: Mapping[int, torch.Tensor]) -> Part:
+def with_changed(part: Part, signature: Signature, frozen: FrozenFiles, changed: Mapping[int, torch.Tensor]) -> Part:
     """Return the part with the untrained tensors that the script changed after the step, unless it converted them."""
-    tensors = dict(part.tensors)
-    for number, tensor in changed.items():
-        name = signature.untrained[number].name
-        if (tensor.shape, tensor.dtype) == (tensors[name].shape, tensors[name].dtype):
-            tensors[name] = part_writer.copy(tensor)
-    return replace(part, tensors=tensors)
+    infos = signature.untrained
+    newer = {
+        infos[number].name: each
+        for number, each in changed.items()
+        if (tuple(each.shape), str(each.dtype)) == (infos[number].shape, f"torch.{infos[number].dtype}")
+    }
+    tensors = {name: part_writer.copy(newer[name]) if name in newer else each for name, each in part.tensors.items()}
+    files = [frozen.retake(each, newer, part_writer.copy) for each in part.frozen]
+    return replace(part, tensors=tensors, frozen=files)
 
 
-@torch.no_grad()
-def restore(
-    restored: Restored,
-    number: int,
-    model: torch.nn.Module,
-    optimizer: torch.optim.Optimizer,
-    signature: Signature,
-    others: Collection[torch.Tensor],
-) -> None:
-    """Load group `number` from a checkpoint. `others` are the parameters that earlier groups train.
+def frozen_files_of(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, signature: Signature, number: int
+) -> list[FrozenFile]:
+    """Return worker 0's files of frozen weights, including those that the script has given to its optimizer."""
+    in_optimizer = {f"{index}:0": each for index, each in _frozen_in(optimizer).items()}
+    return frozen_files.of_whole_model(number, signature, untrained(model, signature), in_optimizer)
 
-    Raises ModelMismatch or CheckpointDamaged.
-    """
-    restored.check_model(number, signature)
-    parameters = dict(enumerate(trained_parameters(optimizer)))
-    for index, whole in saved_tensors.parameters(restored, number, signature, parameters):
-        parameters[index].copy_(whole.view(parameters[index].shape))
-    untrained_tensors = untrained(model, signature)
-    for index, data in saved_tensors.untrained(restored, number, signature).items():
-        info = signature.untrained[index]
-        if data and untrained_tensors[info.name] not in others:
-            saved = torch.frombuffer(bytearray(data), dtype=getattr(torch, info.dtype))
-            untrained_tensors[info.name].copy_(saved.view(info.shape))
-    optimizer.state.clear()
-    for index, state in saved_tensors.optimizer_states(restored, number, parameters):
-        settings = optimizer.param_groups[signature.groups[index]]
-        optimizer.state[parameters[index]] = {
-            key.removeprefix(FLAT): place_state_value(key, value, parameters[index], settings)
-            for key, value in optimizer_state.split(state)[0].items()
-        }
+
+def _frozen_in(optimizer: torch.optim.Optimizer) -> dict[int, torch.Tensor]:
+    indexed = enumerate(trained_parameters(optimizer))
+    return {index: each for index, each in indexed if not (each.requires_grad or optimizer.state.get(each))}
 
 
 def _slices(launch: Launch, signature: Signature) -> list[Slice]:

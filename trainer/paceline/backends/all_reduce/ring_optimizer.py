@@ -303,13 +303,13 @@ def with_sparse_gradients(model: torch.nn.Module) -> set[torch.Tensor]:
     return {module.weight for module in model.modules() if isinstance(module, kinds) and module.sparse}
 
 
-def spread(tensors: Sequence[torch.Tensor], process_group: Any, device: torch.device) -> None:
-    """Broadcast worker 0's tensors as bytes, because not every backend supports every dtype."""
+def spread(tensors: Sequence[torch.Tensor], process_group: Any, device: torch.device, root: int = 0) -> None:
+    """Broadcast one worker's tensors as bytes, because not every backend supports every dtype."""
     sent = []
     for tensor in dict.fromkeys(tensors):
         raw = tensor.detach().contiguous().view(-1).view(torch.uint8).to(device)
         if len(raw):
-            sent.append((tensor, raw, process_group.broadcast(raw, 0)))
+            sent.append((tensor, raw, process_group.broadcast(raw, root)))
     for tensor, raw, work in sent:
         work.wait()
         tensor.detach().copy_(raw.view(tensor.dtype).view(tensor.shape))

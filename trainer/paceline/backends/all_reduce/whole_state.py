@@ -12,10 +12,11 @@ from functools import partial
 import torch
 
 from paceline._torch.tensor_watcher import TensorWatcher
-from paceline.backends.all_reduce import group_checkpoint
+from paceline.backends.all_reduce import group_checkpoint, group_restore
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.backends.base import WorkerContext
 from paceline.checkpoint import part_writer
+from paceline.checkpoint.frozen_files import FrozenFiles
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
@@ -44,6 +45,7 @@ class WholeState:
         self._signatures: list[Signature] = []
         self._others: list[Collection[torch.Tensor]] = []  # Per group, the parameters that earlier groups train.
         self._filled: dict[int, Filled] = {}  # The groups that were loaded from the checkpoint.
+        self._frozen = FrozenFiles()
         # These are filled while a checkpoint is due, with one entry per group.
         self._copies: list[Part | str] = []
         self._late: list[UntrainedWatcher] = []
@@ -56,6 +58,7 @@ class WholeState:
         signature: Signature,
         others: Collection[torch.Tensor],
         restored: Restored | None,
+        peers: group_restore.Peers,
     ) -> None:
         """Add a group, and load it from `restored`. `others` are the parameters of earlier groups.
 
@@ -65,7 +68,7 @@ class WholeState:
         self._signatures.append(signature)
         self._others.append(others)
         if restored is not None:
-            group_checkpoint.restore(restored, number, model, optimizer, signature, others)
+            group_restore.restore(restored, number, model, optimizer, signature, others, self._frozen, peers)
             self._filled[number] = Filled(model, optimizer, TensorWatcher(partial(_all_tensors, model, optimizer)))
 
     def added(self) -> None:
@@ -78,10 +81,10 @@ class WholeState:
         has_changed = any(filled.watcher.has_changed() for filled in self._filled.values())
         loaded = {number: (filled.model, filled.optimizer) for number, filled in self._filled.items()}
         self._filled = {}  # The watchers would keep the optimizer's state alive while it is loaded again.
-        if has_changed:
+        if has_changed:  # The others may have changed nothing, so this worker reads alone.
             for number, (model, optimizer) in loaded.items():
                 signature = self._signatures[number]
-                group_checkpoint.restore(restored, number, model, optimizer, signature, self._others[number])
+                group_restore.restore(restored, number, model, optimizer, signature, self._others[number], self._frozen)
                 self._groups[number].mark_synchronized()
 
     def untrained(self, number: int) -> list[torch.Tensor]:
@@ -93,7 +96,7 @@ class WholeState:
         self._follow_structure()
         self._copies.clear()
         for number in range(len(self._groups)):
-            copied = partial(group_checkpoint.share, self._launch, self._groups, self._signatures, number)
+            copied = partial(group_checkpoint.share, self._launch, self._groups, self._signatures, number, self._frozen)
             self._copies.append(part_writer.attempt(copied))
         self._states = [TensorWatcher(partial(_state_tensors, group.optimizer)) for group in self._groups]
         if self._launch.ordinal == 0 and not any(isinstance(part, str) for part in self._copies):
@@ -121,16 +124,14 @@ class WholeState:
         """Update the copy if the script loaded or cleared the optimizer state after the step."""
         if isinstance(copied, str) or not self._states[number].has_changed():
             return copied
-        group = self._groups[number]
-        signature = self._signatures[number]
-        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._launch, group, signature))
+        return part_writer.attempt(partial(group_checkpoint.with_state, copied, self._groups[number]))
 
     def _with_late_changes(self, number: int, copied: Part | str) -> Part | str:
         if isinstance(copied, str) or not self._late:
             return copied
         late = self._late[number]
         is_computed = self._loop.has_gradients
-        renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number])
+        renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number], self._frozen)
         return part_writer.attempt(lambda: renewed(late.found(is_computed, MAX_CHANGED_BYTES)))
 
 

@@ -1,6 +1,7 @@
 """A ring worker's part in checkpoints: open the one to resume from, ask when to save, and write this worker's part."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import torch
@@ -8,6 +9,7 @@ import torch
 from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.base import WorkerContext
 from paceline.checkpoint.part_writer import PartWriter, Writable
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.control.client import ControlClient
@@ -17,6 +19,7 @@ from paceline.model.optimizer_extras import OptimizerExtras
 from paceline.recovery.host import OptimizerGroup
 from paceline.recovery.resume import Resume
 from paceline_core.errors import UsageError
+from paceline_core.launch import NEWEST
 
 MAX_STEPS_PER_BATCH = 16  # A checkpoint waits for this many steps, in a script that makes many with one batch.
 
@@ -71,7 +74,7 @@ class WorkerCheckpoints:
         if root is not None and not joins and store.check([folder_probe.KEY]):
             folder_probe.check_shared(launch, store.get(folder_probe.KEY).decode())
         self._writer = PartWriter(launch.ordinal, root, store.saved) if root is not None else None
-        self.restored = None if joins else self._verified()
+        self.restored = None if joins else self._open()
         if self.restored:
             resume.start(choose_snapshot(control.fetch_snapshot()[0], self.restored))
         elif joins:
@@ -105,6 +108,15 @@ class WorkerCheckpoints:
         if self.restored is None or self.restored.lacks(number):
             return self._resume.restored_steps(number), None
         return self.restored.version(number), self.restored
+
+    @contextmanager
+    def reading(self, number: int) -> Iterator[ProgressReporter]:
+        """Report the progress of this worker's share of a group's restore, and then wait for the others' shares."""
+        progress = ProgressReporter(self.step, self._store.saved, is_restore=True)
+        yield progress
+        progress.finish()
+        while not self._store.have_all_read(number):
+            progress.advance(0)
 
     def has_optimizer_extras(self) -> bool:
         """Return True if an optimizer has state that only a checkpoint restores."""
@@ -164,13 +176,12 @@ class WorkerCheckpoints:
         """Return True if a step reuses the previous step's batch, so that the checkpoint must wait for it."""
         return 0 < self._loop.steps_with_batch(number) < MAX_STEPS_PER_BATCH
 
-    def _verified(self) -> Restored | None:
+    def _open(self) -> Restored | None:
         where = self._store.resumed_from() if self._launch.resume is not None else None
         if where is None:
             return None
-        found = Restored(lookup.place_of(where), warns=self._launch.ordinal == 0)
-        found.verify(reads=False)
-        return found
+        launch = self._launch
+        return Restored(lookup.place_of(where), warns=launch.ordinal == 0, leaves_note=launch.resume == NEWEST)
 
     def _check_lockstep(self, restored: Restored, numbers: Sequence[int]) -> None:
         """Raise UsageError unless this worker took part in every update of the checkpoint, as a ring requires."""

@@ -25,6 +25,7 @@ class LaneReady(Message, frozen=True):
     """The answer to `LaneHello`."""
 
     initialised: bool = False  # The shard has its initial parameters.
+    restores: bool = False  # It will compare the untrained tensors of worker 0 with those of a checkpoint.
 
 
 class PushEnd(Message, frozen=True):

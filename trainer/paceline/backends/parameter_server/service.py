@@ -391,7 +391,8 @@ class ParameterService(ServerShell):
         for group, executor in sorted(self.executors.items()):
             if executor.outcomes.failure is None:
                 executor.stop()
-            if writes and executor.has_parameters and (folder := final_weights.folder(executor, self.launch)):
+            is_filled = executor.has_parameters and not executor.is_restoring
+            if writes and is_filled and (folder := final_weights.folder(executor, self.launch)):
                 try:
                     self._write_weights(group, executor, folder)
                 except OSError as error:  # A checkpoint in progress must still be written.

@@ -130,7 +130,9 @@ class ShardedBackend(TrainingBackend):
         self._groups.append(group)
         self._state.plan(group)
         if restored is not None:
-            self._state.restore(restored, number)
+            with self._checkpoints.reading(number) as progress:
+                self._state.restore(restored, number, progress, with_replicas=True)
+            self._state.share_with_replicas(group, device)
         else:
             setup.spread_to_replicas([*group.parameters, *group.frozen.values(), *group.buffers().values()], device)
         self.resume.object_added()

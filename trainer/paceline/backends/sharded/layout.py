@@ -75,6 +75,26 @@ class Layout:
         planned = self._chunks[layout]
         return Chunk(tuple(planned.offsets), tuple(planned.sizes), self._is_in_copy_of(layout, chosen))
 
+    def route(self, tensor: Any, number: int | None) -> list[tuple[Any, int]]:
+        """Return the broadcasts that bring the owner's chunk to its replicas, each as a process group and a source.
+
+        There are none if this worker has no replica, or none that owns the chunk. Call `chunk` first.
+        """
+        if number is None:
+            return []
+        chosen = number % self._world_size
+        if not sharding.is_dtensor(tensor):
+            return [(None, chosen)]
+        mesh = tensor.device_mesh
+        ranks = self._ranks[mesh]
+        own = mesh.get_coordinate()
+        return [
+            (mesh.get_group(dimension), int(ranks[(*own[:dimension], owner[dimension], *own[dimension + 1 :])]))
+            for owner in (ranks == chosen).nonzero().tolist()
+            for dimension, placement in enumerate(tensor.placements)
+            if placement.is_replicate()
+        ]
+
     def _is_in_copy_of(self, layout: sharding.TensorLayout, rank: int) -> bool:
         """Return True if this worker's chunk and that of `rank` belong to the same copy of a DTensor."""
         found = (self._ranks[layout.mesh] == rank).nonzero().tolist()

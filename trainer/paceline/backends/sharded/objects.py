@@ -47,7 +47,9 @@ class ModelTensors:
             if sharding.is_shard(value):
                 layout = sharding.layout_of(value)
                 like = like or self._by_layout.get(layout) or self._by_mesh.get(layout.mesh)
-                held[key] = Held(value, crc32(key.encode()))
+                # Otherwise each worker would read the others' whole files for a few small tensors.
+                is_replicated = all(placement.is_replicate() for placement in layout.placements)
+                held[key] = Held(value, None if is_replicated else crc32(key.encode()))
             elif like is not None:
                 held[key] = Held(value, None)
             else:

@@ -80,7 +80,6 @@ def device_of(model: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> tor
     return torch.empty(0, dtype=torch.float32, device=sharded.device_mesh.device_type).device
 
 
-@torch.no_grad()
 def spread_to_replicas(tensors: Iterable[Any], device: torch.device) -> None:
     """Copy each replicated tensor or chunk from its first holder, as bytes. All workers must call this."""
     for tensor in tensors:
@@ -88,8 +87,14 @@ def spread_to_replicas(tensors: Iterable[Any], device: torch.device) -> None:
         if sharding.is_dtensor(tensor):
             replicated = (n for n, placement in enumerate(tensor.placements) if placement.is_replicate())
             groups = [tensor.device_mesh.get_group(dimension) for dimension in replicated]
-        own = sharding.local(tensor)
-        for group in groups if own.numel() else ():
-            raw = own.contiguous().view(-1).view(torch.uint8).to(device)
-            dist.broadcast(raw, group=group, group_src=0)
-            own.copy_(raw.view(own.dtype).view(own.shape))
+        broadcast(tensor, [(group, dist.get_process_group_ranks(group)[0]) for group in groups], device)
+
+
+@torch.no_grad()
+def broadcast(tensor: torch.Tensor, route: Iterable[tuple[Any, int]], device: torch.device) -> None:
+    """Broadcast a local chunk in each process group, from the given global rank."""
+    own = sharding.local(tensor)
+    for group, source in route if own.numel() else ():
+        raw = own.contiguous().view(-1).view(torch.uint8).to(device)
+        dist.broadcast(raw, source, group)
+        own.copy_(raw.view(own.dtype).view(own.shape))

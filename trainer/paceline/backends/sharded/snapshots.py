@@ -11,7 +11,11 @@ NOBODY = -1  # A worker that resumes from a snapshot of this rank gets other ran
 
 def choose(fetched: bytes, restored: Restored, rank: int, data_ranks: list[int], world_size: int) -> bytes:
     """Return this worker's snapshot. In another mesh, it lacks the digests of the first run's optimizer shards."""
-    chosen = of_data_rank(fetched, restored.worker_state, rank, data_ranks.index(rank))
+
+    def state_of(worker: int) -> bytes:
+        return fetched if worker == rank else restored.worker_state(worker)
+
+    chosen = of_data_rank(fetched, state_of, rank, data_ranks.index(rank))
     if not chosen:
         return chosen
     snapshot = WorkerSnapshot.decode(chosen)

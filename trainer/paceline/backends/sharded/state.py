@@ -1,4 +1,4 @@
-"""Save and restore a sharded model. Each worker copies, writes and reads only chunks, and none waits for another."""
+"""Save and restore a sharded model. Each worker copies, writes and reads only chunks."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -8,10 +8,14 @@ from typing import Any
 import torch
 
 from paceline._torch import sharding
+from paceline.backends.sharded import setup
 from paceline.backends.sharded.layout import Chunk, Held, Layout
 from paceline.backends.sharded.objects import ModelTensors, has_references
 from paceline.backends.sharded.optimizer import ShardedOptimizer
-from paceline.checkpoint import part_writer
+from paceline.checkpoint import frozen_files, part_writer
+from paceline.checkpoint.frozen_files import FrozenFile, FrozenFiles
+from paceline.checkpoint.part_report import shard_name
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
 from paceline.checkpoint.snapshot import WorkerSnapshot
@@ -39,9 +43,10 @@ class ShardedState:
         self._rank = rank
         self._loop = loop
         self._has_ended = False
+        self._frozen = FrozenFiles()
         self._buffers: list[dict[str, torch.Tensor]] = []  # Per group, copies from the end of the checkpoint's step.
         self._aside: dict[str, Held] = {}  # The tensors that the newest snapshot refers to, until they are copied.
-        self._loaded: dict[int, list[int]] = {}  # The checksums of each group that was loaded from a checkpoint.
+        self._loaded: dict[int, dict[str, int]] = {}  # The checksums of each group that was restored.
 
     def checkpoint_due(self) -> None:
         """Copy the buffers, because the snapshot may be captured only after the next forward pass."""
@@ -86,7 +91,7 @@ class ShardedState:
         extras = allocate((snapshot.optimizer_extras or [])[: len(self._groups)], None, in_place=False)
         if held:
             targets = {key: self._target(each) for key, each in held.items()}
-            ShardReader(restored, 0, self._rank).fill("objects", targets)
+            ShardReader(restored, 0, self._rank, ProgressReporter()).fill("objects", targets)
         return replace(snapshot, objects=snapshot.objects | objects, optimizer_extras=extras)
 
     def weights(self, model: torch.nn.Module) -> tuple[Chunks, set[str]]:
@@ -109,13 +114,26 @@ class ShardedState:
         }
         return self._chunks(held, {name: (name,) for name in held}, lambda each: each.cpu().contiguous()), set(trained)
 
-    def restore(self, restored: Restored, number: int) -> None:
-        """Load a group from a checkpoint of any layout. Raises ModelMismatch or CheckpointDamaged."""
+    def restore(self, restored: Restored, number: int, progress: ProgressReporter, with_replicas: bool = False) -> None:
+        """Load a group from a checkpoint of any layout. Raises ModelMismatch or CheckpointDamaged.
+
+        `with_replicas` leaves out the chunks that a replica reads, and all must then call `share_with_replicas`.
+        """
+
+        def targets(tensors: Mapping[str, Held]) -> dict[str, Target]:
+            return {
+                key: self._target(held)
+                for key, held in tensors.items()
+                if not with_replicas or self._chunk(held).is_owner or not self._layout.route(*held)
+            }
+
         group = self._groups[number]
         restored.check_model(number, group.signature, is_sharded=True)
-        reader = ShardReader(restored, number, self._rank)
+        reader = ShardReader(restored, number, self._rank, progress)
         tensors = {key: held for key, held in self.model_tensors(group).items() if key in reader.index.parameters}
-        reader.fill("parameters", {key: self._target(held) for key, held in tensors.items()})
+        with self._frozen.restoring(self._model_chunks(number, tensors)[1], restored, progress) as loaded:
+            known = {key for file in loaded for key in file.tensors}
+            reader.fill("parameters", targets({key: held for key, held in tensors.items() if key not in known}))
         group.optimizer.state.clear()
         for key, saved in (*reader.index.optimizer.items(), *reader.index.values.items()):
             index, _, name = key.partition(":")
@@ -123,15 +141,23 @@ class ShardedState:
             is_on_cpu = is_kept_on_cpu(name, group.optimizer.param_groups[group.signature.groups[int(index)]])
             value = _empty_state(saved, parameter, is_on_cpu) if isinstance(saved, Entry) else saved
             group.optimizer.state[parameter][name] = value
-        reader.fill("optimizer", {key: self._target(held) for key, held in _state_tensors(group).items()})
-        self._loaded[number] = _checksums(tensors | _state_tensors(group))
+        reader.fill("optimizer", targets(_state_tensors(group)))
+
+    def share_with_replicas(self, group: ShardedOptimizer, device: torch.device) -> None:
+        """Send each restored chunk to the workers that hold it too."""
+        tensors = self.model_tensors(group) | _state_tensors(group)
+        for _, held in sorted(tensors.items()):
+            setup.broadcast(held.tensor, self._layout.route(*held), device)
+        self._loaded[self._groups.index(group)] = _checksums(tensors)
 
     def restore_again(self, restored: Restored) -> None:
         """Load the groups again that the script has changed since `restore`."""
         for number, before in [*self._loaded.items()]:
             group = self._groups[number]
-            if _checksums(self.model_tensors(group) | _state_tensors(group)) != before:
-                self.restore(restored, number)
+            now = _checksums(self.model_tensors(group) | _state_tensors(group))
+            # A later group may have taken over parameters that this one does not train.
+            if now != {key: value for key, value in before.items() if key in now or key not in group.frozen}:
+                self.restore(restored, number, ProgressReporter())
         self._loaded.clear()
 
     def model_tensors(self, group: ShardedOptimizer) -> dict[str, Held]:
@@ -158,18 +184,28 @@ class ShardedState:
         if self._has_ended and (removed := group.names - parameter_names(group.model)):
             raise UsageError(REMOVED.format(name=min(removed)))
         tensors = {name: Held(buffers.get(name, each), n) for name, (each, n) in self.model_tensors(group).items()}
+        chunks, files = self._model_chunks(number, tensors)
+        copies = {key: part_writer.copy(each) for key, each in frozen_files.without(chunks.tensors, files).items()}
         return ShardPart(
             step=sum(each.number for each in self._groups),
             pair=number,
             pairs=len(self._groups),
             version=group.number,
-            parameters=self._chunks(tensors, _state_dict_names(group), part_writer.copy),
+            parameters=replace(chunks, tensors=copies),
             optimizer=self._chunks(_state_tensors(group), {}, part_writer.copy),
             values={key: value for key, _, value in _state(group) if not isinstance(value, torch.Tensor)},
             trained=tuple(info.name for info in group.signature.parameters),
             signature=group.signature.to_json() if self._rank == 0 else None,
             objects=self._chunks(self._aside, {}, part_writer.copy) if self._aside and number == 0 else None,
+            frozen=[self._frozen.take(file, part_writer.copy) for file in files],
         )
+
+    def _model_chunks(self, number: int, tensors: dict[str, Held]) -> tuple[Chunks, list[FrozenFile]]:
+        """Return this worker's live chunks of a group's model, and the files for those that are frozen."""
+        group = self._groups[number]
+        chunks = self._chunks(tensors, _state_dict_names(group), lambda each: each)
+        in_optimizer = (info.name for info in group.signature.parameters if not tensors[info.name].tensor.requires_grad)
+        return chunks, chunks.frozen_files(shard_name(self._rank, number), (*group.frozen, *in_optimizer))
 
     def _chunks(
         self, held: dict[str, Held], names: dict[str, tuple[str, ...]], copy: Callable[[torch.Tensor], torch.Tensor]
@@ -207,8 +243,8 @@ def _state_dict(group: ShardedOptimizer) -> dict[str, torch.Tensor]:
     return {name: gathered.get(name, each) for name, each in state.items() if isinstance(each, torch.Tensor)}
 
 
-def _checksums(held: dict[str, Held]) -> list[int]:
-    return checksums([each.tensor for each in held.values()]).tolist()
+def _checksums(held: dict[str, Held]) -> dict[str, int]:
+    return dict(zip(held, checksums([each.tensor for each in held.values()]).tolist(), strict=True))
 
 
 def _state(group: ShardedOptimizer) -> Iterator[tuple[str, int, Any]]:

@@ -1,27 +1,29 @@
-"""Checkpoints in an object store. Files are written to a temporary folder and uploaded; the manifest comes last.
+"""Checkpoints in an object store. Files are streamed to and from it in parallel requests; the manifest comes last.
 
 The commit is a conditional put of the manifest, which succeeds only if there is none. A crash before it leaves objects
-that are not a checkpoint, and a later save removes them. Objects are downloaded to a temporary folder and verified
-against the manifest as they arrive.
+that are not a checkpoint, and a later save removes them.
 """
 
-import hashlib
 import math
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from paceline.checkpoint import manifest as checkpoint_manifest
-from paceline.checkpoint.manifest import FILE, CheckpointTooNew, Manifest, StoredFile
+from paceline.checkpoint.manifest import DAMAGE_NOTE, FILE, CheckpointTooNew, Manifest, StoredFile
 from paceline.checkpoint.storage.checkpoint_folder import NAME, step_of
+from paceline.checkpoint.storage.location import Advance, CheckpointLocation, Tally, ignore
 from paceline.checkpoint.storage.object_store import TIMEOUT_SECONDS, ObjectStore
+from paceline.files.content import PIECE, Content, Piece
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
 
 URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
+CONNECTIONS = 16  # Per file. One connection to S3 carries 85 to 90 MB/s, according to its performance guide.
 
 
 @dataclass(frozen=True)
@@ -96,15 +98,35 @@ class ObjectFolder:
     def begin(self) -> None:
         """Start a save by removing the manifest that an earlier attempt may have left. Raises CheckpointTooNew."""
         self.check_replaceable()
-        self._bucket().remove([self._key(FILE)])
+        self._bucket().remove([self._key(FILE), self._key(DAMAGE_NOTE)])
 
-    def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
-        """Upload one file, which `fill` must create at the path that it receives. Local errors raise OSError."""
-        with _temporary(name) as path:
-            fill(path)
-            stored = StoredFile(name, path.stat().st_size, checkpoint_manifest.sha256(path))
-            self._bucket().send(self._key(name), path)
-        return stored
+    def write(
+        self, name: str, content: Content, advance: Advance = ignore, on_staged: Callable[[], None] | None = None
+    ) -> StoredFile:
+        """Upload one file. With `on_staged`, it passes through TMPDIR, whose errors raise OSError."""
+        if on_staged is None:
+            tally = Tally(name, advance)
+            self._bucket().stream(self._key(name), lambda: tally.of(content.pieces()), content.nbytes, CONNECTIONS)
+            return tally.file
+        with tempfile.TemporaryFile() as staged:  # It has no name, so it disappears with a killed process.
+
+            def pieces() -> Iterator[Piece]:
+                staged.seek(0)
+                return iter(partial(staged.read, PIECE), b"")
+
+            staged.writelines(content.pieces())
+            on_staged()
+            return self.write(name, Content(content.nbytes, pieces), advance)
+
+    def link(self, source: CheckpointLocation, file: StoredFile) -> bool:
+        """Copy another checkpoint's object inside the bucket."""
+        if not isinstance(source, ObjectFolder) or split_url(source.url)[0] != split_url(self.url)[0]:
+            return False
+        try:
+            self._bucket().copy(split_url(f"{source}/{file.name}")[1], self._key(file.name))
+        except (FileNotFoundError, StoreRefused, StoreUnreachable):  # It may be too large, or the store cannot copy.
+            return False
+        return self.size(file.name) == file.nbytes
 
     def upload(self, name: str, path: Path) -> None:
         """Upload an existing file."""
@@ -124,7 +146,7 @@ class ObjectFolder:
 
     def pieces(self, name: str, size: int) -> Iterator[bytes]:
         """Yield an object's bytes in pieces. Raises FileNotFoundError if it is gone."""
-        return self._bucket().pieces(self._key(name), size)
+        return self._bucket().pieces(self._key(name), size, PIECE, CONNECTIONS)
 
     def read(self, name: str, most: int) -> bytes | None:
         """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""
@@ -135,9 +157,9 @@ class ObjectFolder:
         bucket = self._bucket()
         key = self._key(FILE)
         data = contents.to_text().encode()
-        sizes = bucket.sizes(self._key())
+        sizes = self.sizes()
         for file in contents.files:
-            if sizes.get(self._key(file.name)) != file.nbytes:
+            if sizes.get(file.name) != file.nbytes:
                 raise StoreRefused(f"{self}/{file.name}: was changed or deleted after it was written: {LOCATION_HINT}")
         # An identical existing manifest means that our put succeeded and only its response was lost.
         if not bucket.create(key, data) and bucket.read(key, len(data)) != data:
@@ -161,40 +183,9 @@ class ObjectFolder:
             raise CheckpointDamaged(f"{where}: {error}") from error
         return None if data is None else checkpoint_manifest.parsed(data, where)
 
-    def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
-        """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
-        consume = len if reads else None
-        return [problem for file in contents.files if (problem := self._difference(file, consume)) is not None]
-
-    @contextmanager
-    def local(self, file: StoredFile) -> Iterator[Path]:
-        """Download a file and yield its temporary path. Raises CheckpointDamaged or OSError."""
-        with _temporary(file.name) as path:
-            with path.open("wb") as target:
-                problem = self._difference(file, target.write)
-            if problem is not None:
-                raise CheckpointDamaged(problem)
-            yield path
-
-    def _difference(self, file: StoredFile, consume: Callable[[bytes], object] | None) -> str | None:
-        """Stream a file to `consume` and describe any mismatch. If `consume` is None, check only the size."""
-        bucket = self._bucket()
-        key = self._key(file.name)
-        where = f"{self}/{file.name}"
-        digest = hashlib.sha256()
-        size = bucket.size(key)
-        try:
-            if size == file.nbytes and consume is not None:
-                for piece in bucket.pieces(key, size):
-                    digest.update(piece)
-                    consume(piece)
-        except FileNotFoundError:  # The object was removed during the download.
-            size = None
-        return (
-            f"{where}: is missing"
-            if size is None
-            else checkpoint_manifest.difference(where, file, size, digest.hexdigest if consume else lambda: file.sha256)
-        )
+    def sizes(self) -> Mapping[str, int]:
+        """Return the size of each object, by name."""
+        return {key.removeprefix(self._key("")): size for key, size in self._bucket().sizes(self._key()).items()}
 
     def _steps(self) -> list[tuple[str, list[str]]]:
         """Return the name and object keys of each step folder, newest first."""
@@ -221,10 +212,3 @@ def split_url(url: str) -> tuple[str, str]:
             f"{url}: is not a valid checkpoint URL: use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
         )
     return match[1], match[2] or ""
-
-
-@contextmanager
-def _temporary(name: str) -> Iterator[Path]:
-    """Yield a path under TMPDIR for a file that is removed afterwards."""
-    with tempfile.TemporaryDirectory(prefix="paceline-checkpoint-") as folder:
-        yield Path(folder, name)

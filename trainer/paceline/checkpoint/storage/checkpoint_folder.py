@@ -10,15 +10,19 @@ import math
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from paceline.checkpoint import manifest
 from paceline.checkpoint.manifest import CheckpointTooNew, Manifest, StoredFile
 from paceline.checkpoint.storage import visibility
+from paceline.checkpoint.storage.location import Advance, CheckpointLocation, Tally, ignore
 from paceline.files import private_writing
+from paceline.files.content import PIECE, Content, Piece
+from paceline.files.open_flags import BINARY, NO_BLOCK, NO_FOLLOW
 from paceline_core.errors import CheckpointDamaged
 
 FOLDER = "checkpoints"  # The default location, inside the run folder.
@@ -77,11 +81,38 @@ class Folder:
     def begin(self) -> None:
         """Start a save by removing the manifest that an earlier attempt may have left. Raises CheckpointTooNew."""
         self.check_replaceable()
-        (self.path / manifest.FILE).unlink(missing_ok=True)
+        for name in (manifest.FILE, manifest.DAMAGE_NOTE):
+            (self.path / name).unlink(missing_ok=True)
 
-    def write(self, name: str, fill: Callable[[Path], object]) -> StoredFile:
-        """Write one file durably. `fill` must create the file at the path that it receives."""
-        return write(self.path, name, fill)
+    def write(
+        self, name: str, content: Content, advance: Advance = ignore, on_staged: Callable[[], None] | None = None
+    ) -> StoredFile:
+        """Write one file durably. With `on_staged`, it is hashed only after that call."""
+        tally = Tally(name, advance)
+        with _replacing(self.path / name) as temporary:
+            with temporary.open("xb") as file:
+                private_writing.set_mode(temporary)
+                file.writelines(content.pieces() if on_staged else tally.of(content.pieces()))
+            if on_staged:
+                on_staged()
+                for _ in tally.of(self.pieces(temporary.name, content.nbytes)):
+                    pass
+        return tally.file
+
+    def link(self, source: CheckpointLocation, file: StoredFile) -> bool:
+        """Add a hard link to another folder's file, or a copy where the file system has no such links."""
+        if not isinstance(source, Folder):
+            return False
+        original = source.path / file.name
+        if original.is_symlink() or not original.is_file() or original.stat().st_size != file.nbytes:
+            return False
+        with _replacing(self.path / file.name) as temporary:
+            try:
+                os.link(original, temporary)
+            except OSError:
+                shutil.copyfile(original, temporary)
+                private_writing.set_mode(temporary)
+        return True
 
     def commit(self, contents: Manifest) -> None:
         """Write the manifest once all files that it lists are visible."""
@@ -97,14 +128,20 @@ class Folder:
         """Return the manifest, or None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
         return manifest.read(self.path)
 
-    def problems(self, contents: Manifest, reads: bool = True) -> list[str]:
-        """Return a message for each missing or corrupt file. If `reads` is False, check only the sizes."""
-        return manifest.problems(self.path, contents, reads)
+    def sizes(self) -> Mapping[str, int]:
+        """Return the size of each regular file, by name."""
+        sizes = {}
+        with suppress(FileNotFoundError), os.scandir(self.path) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):  # A writer has renamed it.
+                    if entry.is_file(follow_symlinks=False):
+                        sizes[entry.name] = entry.stat().st_size
+        return sizes
 
-    @contextmanager
-    def local(self, file: StoredFile) -> Iterator[Path]:
-        """Yield the path of a file, for reading."""
-        yield self.path / file.name
+    def pieces(self, name: str, size: int) -> Iterator[Piece]:
+        """Yield a file's bytes."""
+        with open(os.open(self.path / name, os.O_RDONLY | BINARY | NO_BLOCK | NO_FOLLOW), "rb") as file:
+            yield from iter(partial(file.read, min(PIECE, size + 1)), b"")
 
 
 def of_step(root: Path, step: int) -> Path:
@@ -117,30 +154,30 @@ def step_of(name: str) -> int:
     return int(name.partition("-")[2])
 
 
-def write(folder: Path, name: str, fill: Callable[[Path], object]) -> StoredFile:
-    """Write one file durably. `fill` must create the file at the path that it receives. Raises OSError."""
-    folder.mkdir(mode=private_writing.FOLDER, parents=True, exist_ok=True)
-    temporary = folder / f".{name}.tmp"
+@contextmanager
+def _replacing(path: Path) -> Iterator[Path]:
+    """Yield the path at which to create a file, and then sync it and give it its name. Raises OSError."""
+    path.parent.mkdir(mode=private_writing.FOLDER, parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}.tmp")
+    temporary.unlink(missing_ok=True)  # A killed save may have left a link to another checkpoint's file.
     try:
-        fill(temporary)
-        private_writing.set_mode(temporary)
+        yield temporary
         _make_durable(temporary)
-        stored = StoredFile(name, temporary.stat().st_size, manifest.sha256(temporary))
-        os.replace(temporary, folder / name)
-    except BaseException:
+        os.replace(temporary, path)
+    finally:
         temporary.unlink(missing_ok=True)
-        raise
-    return stored
 
 
 def commit(folder: Path, contents: Manifest) -> None:
     """Write the manifest once every file that it lists is visible here with the right size. Raises OSError."""
-    problems = visibility.wait_until_visible(folder, lambda: manifest.problems(folder, contents, reads=False))
+    problems = visibility.wait_until_visible(
+        folder, lambda: manifest.size_problems(folder, contents.files, Folder(folder).sizes())
+    )
     if problems:
         others = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         raise OSError(f"{problems[0]}{others} after {visibility.TIMEOUT_SECONDS:g} s. {visibility.SHARE_THE_FOLDER}")
     _make_durable(folder)  # Sync the directory entries of the files before the manifest refers to them.
-    write(folder, manifest.FILE, lambda path: path.write_text(contents.to_text()))
+    Folder(folder).write(manifest.FILE, Content.of(contents.to_text().encode()))
     _make_durable(folder)
     _make_durable(folder.parent)
 

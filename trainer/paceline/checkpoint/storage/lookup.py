@@ -1,11 +1,12 @@
 """Resolve a checkpoint storage location, and find the newest intact checkpoint in it."""
 
 import math
+from collections.abc import Container
 from pathlib import Path
 
-from paceline.checkpoint.manifest import Manifest
+from paceline.checkpoint.manifest import DAMAGE_NOTE, FROZEN, Manifest, size_problems
 from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.checkpoint.storage.location import CheckpointLocation, verified
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import CheckpointDamaged
 from paceline_core.launch import Launch
@@ -41,7 +42,30 @@ def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> No
             location.discard()
 
 
-def newest(root: CheckpointLocation, reads: bool = True) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
+def problems(location: CheckpointLocation, manifest: Manifest, reads: bool = True) -> list[str]:
+    """Return a message for each missing or corrupt file.
+
+    If `reads` is False, use one listing to find what rules out a resume. That may not need the frozen weights.
+    """
+    try:
+        sizes = location.sizes()
+    except OSError as error:
+        return [f"{location}: cannot be read: {error.strerror}"]
+    found = size_problems(location, [file for file in manifest.files if reads or FROZEN not in file.name], sizes)
+    if not reads and DAMAGE_NOTE in sizes:
+        found.append(f"{location}/{DAMAGE_NOTE}: a resume has found damage; after a repair, remove this file")
+    for file in manifest.files if reads else ():
+        try:
+            for _ in verified(location, file) if sizes.get(file.name) == file.nbytes else ():
+                pass
+        except CheckpointDamaged as error:
+            found.append(str(error))
+    return found
+
+
+def newest(
+    root: CheckpointLocation, reads: bool = True, damaged: Container[Manifest] = ()
+) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
     """Return the newest intact checkpoint, its manifest and the problems of newer ones, or None if none exists.
 
     If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt, and
@@ -53,9 +77,10 @@ def newest(root: CheckpointLocation, reads: bool = True) -> tuple[CheckpointLoca
             manifest = location.manifest()
             if manifest is None:
                 continue
-            if not (problems := location.problems(manifest, reads)):
+            found = [f"{location}: is damaged"] if manifest in damaged else problems(location, manifest, reads)
+            if not found:
                 return location, manifest, skipped
-            skipped += problems
+            skipped += found
         except CheckpointDamaged as error:
             skipped.append(str(error))
     if skipped:

@@ -6,11 +6,8 @@ Credentials come from the environment or the machine's own account, never from a
 import logging
 import os
 import re
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, wait
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
@@ -20,7 +17,8 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import from_url
 
-from paceline.checkpoint.storage import store_errors
+from paceline.checkpoint.storage import daemon_threads, store_errors
+from paceline.files.content import Piece
 from paceline_core.errors import StoreRefused, StoreUnreachable
 
 TIMEOUT_SECONDS = 120.0  # How long to retry a store that is unreachable or temporarily unavailable.
@@ -29,8 +27,8 @@ STABLE_SECONDS = 120.0  # An attempt that ran this long made progress, so its fa
 PAUSE_SECONDS = 3.0
 REQUEST_SECONDS = 60.0  # Timeout of one request, which carries at most one chunk.
 LIBRARY_SECONDS = 10.0  # How long the library retries a request itself before it reports the error.
-TICK_SECONDS = 0.2
 PIECE = 8 << 20  # Bytes per request.
+STEP_BYTES = 256 << 10  # A download advances if a request brings this much.
 LEAST_PIECE = 5 << 20  # The smallest part that S3 accepts.
 CONCURRENT_PIECES = 4  # Chunks in memory during an upload or download.
 MAX_PIECES = 9_000  # Per file. S3 allows 10,000.
@@ -63,16 +61,29 @@ class ObjectStore:
             lambda: obstore.put(self._store, key, path, chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
         )
 
-    def stream(self, key: str, pieces: Callable[[], Iterable[bytes]], size: int) -> None:
-        """Upload at most `size` bytes atomically. Each try calls `pieces` again."""
+    def stream(
+        self, key: str, pieces: Callable[[], Iterable[Piece]], size: int, connections: int = CONCURRENT_PIECES
+    ) -> None:
+        """Upload at most `size` bytes atomically. Each try calls `pieces` again.
+
+        A try that timed out is repeated with fewer connections, so that each part gets through a slow link in time.
+        """
         if size <= PIECE:
             self._do(key, lambda: obstore.put(self._store, key, b"".join(pieces()), use_multipart=False))
             return
         piece = max(LEAST_PIECE, -(-size // MAX_PIECES))
-        self._do(
-            key,
-            lambda: obstore.put(self._store, key, iter(pieces()), chunk_size=piece, max_concurrency=CONCURRENT_PIECES),
-        )
+
+        def put() -> None:
+            nonlocal connections
+            began = time.monotonic()
+            try:
+                obstore.put(self._store, key, iter(pieces()), chunk_size=piece, max_concurrency=connections)
+            except BaseError as error:
+                if store_errors.has_timed_out(str(error)) and time.monotonic() - began >= REQUEST_SECONDS:
+                    connections = max(1, connections // 4)
+                raise
+
+        self._do(key, put)
 
     def copy(self, source: str, target: str) -> None:
         """Copy an object inside the store. Raises FileNotFoundError if it is gone."""
@@ -107,19 +118,33 @@ class ObjectStore:
         except FileNotFoundError:
             return None
 
-    def pieces(self, key: str, size: int, piece: int | None = None) -> Iterator[bytes]:
+    def pieces(self, key: str, size: int, piece: int, connections: int = CONCURRENT_PIECES) -> Iterator[bytes]:
         """Yield an object's bytes in chunks, prefetching the next ones. Raises FileNotFoundError if it is gone."""
-        pending: deque[Future[bytes]] = deque()
-        piece = piece or PIECE
-        for start in range(0, size, piece):
-            pending.append(_submit(partial(self._piece, key, start, min(start + piece, size))))
-            if len(pending) == CONCURRENT_PIECES:
-                yield _wait_for_result(pending.popleft())
-        while pending:
-            yield _wait_for_result(pending.popleft())
+        ranges = ((start, min(start + piece, size)) for start in range(0, size, piece))
+        for received in daemon_threads.map_ahead(lambda bounds: self._range(key, *bounds), ranges, connections):
+            yield from received
 
-    def _piece(self, key: str, start: int, end: int) -> bytes:
-        return bytes(self._do(key, lambda: obstore.get_range(self._store, key, start=start, end=end)))
+    def _range(self, key: str, start: int, end: int) -> list[bytes]:
+        """Download a range. A request that fails after some bytes is continued, and does not count as a failure."""
+        received: list[bytes] = []
+
+        def get() -> None:
+            nonlocal start
+            while start < end:
+                before = start
+                try:
+                    for data in obstore.get(self._store, key, options={"range": (start, end)}).stream(STEP_BYTES):
+                        received.append(bytes(data))
+                        start += len(data)
+                    return
+                except BaseError as error:
+                    if store_errors.is_past_the_end(error):  # The caller notices that the object is too short.
+                        return
+                    if start == before:
+                        raise
+
+        self._do(key, get)
+        return received
 
     def sizes(self, prefix: str) -> Mapping[str, int]:
         """Return the size in bytes of every object under a prefix, by key."""
@@ -150,7 +175,7 @@ class ObjectStore:
         while True:
             began = time.monotonic()
             try:
-                return _interruptible(request)
+                return daemon_threads.interruptible(request)
             except AlreadyExistsError:
                 raise
             except (BaseError, FileNotFoundError) as error:
@@ -167,31 +192,6 @@ class ObjectStore:
                     raise StoreUnreachable(f"{where}: the store {reason}") from error
                 log.warning("%s: the store %s; retrying for up to %.0f s", where, reason, remaining)
                 time.sleep(min(PAUSE_SECONDS, remaining))
-
-
-def _interruptible(request: Callable[[], T]) -> T:
-    """Run a request, in another thread if this is the main one, because the library ignores Ctrl-C while it waits."""
-    return _wait_for_result(_submit(request)) if threading.current_thread() is threading.main_thread() else request()
-
-
-def _submit(request: Callable[[], T]) -> "Future[T]":
-    """Start a request in a daemon thread, which does not keep the process from exiting."""
-    future: Future[T] = Future()
-
-    def answer() -> None:
-        try:
-            future.set_result(request())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=answer, name="object-store", daemon=True).start()
-    return future
-
-
-def _wait_for_result(future: "Future[T]") -> T:
-    while not wait([future], TICK_SECONDS).done:
-        pass  # Poll, because a signal that arrives just before a wait does not interrupt it.
-    return future.result()
 
 
 @cache

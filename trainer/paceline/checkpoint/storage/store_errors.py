@@ -32,7 +32,7 @@ def refused(error: Exception, scheme: str) -> str | None:
     if _is_from_metadata(text):
         # A metadata server may not answer in a pod's first seconds, or when it is busy.
         return (
-            None if _has_timed_out(text) else f"there are no credentials: {NO_CREDENTIALS.format(ENVIRONMENT[scheme])}"
+            None if has_timed_out(text) else f"there are no credentials: {NO_CREDENTIALS.format(ENVIRONMENT[scheme])}"
         )
     if NO_REGION in text:
         return "the bucket is in another region: set AWS_REGION to its region"
@@ -71,16 +71,22 @@ def failed(error: Exception, scheme: str) -> str:
         return f"needs credentials, and the metadata server {answer} (if there is none, {fix})"
     if status is not None:
         return f"returned {_describe(status, code)}"
-    if _has_timed_out(text):
+    if has_timed_out(text):
         return "timed out"
     return f"cannot be reached ({system[1]})" if system else f"failed: {text.splitlines()[0][:300]}"
+
+
+def is_past_the_end(error: Exception) -> bool:
+    """Return True if a requested range starts after the object's end."""
+    return _status(str(error)) == 416
 
 
 def _is_from_metadata(text: str) -> bool:
     return any(path in text for path in LOOKED_FOR_CREDENTIALS)
 
 
-def _has_timed_out(text: str) -> bool:
+def has_timed_out(text: str) -> bool:
+    """Return True if this is the message of a request that timed out."""
     return "TimedOut" in text or "kind: Timeout" in text
 
 

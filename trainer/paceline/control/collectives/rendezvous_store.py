@@ -136,6 +136,10 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         """Return the location of the checkpoint that the training resumes from, or None."""
         return self._ask(requests.ResumeLocation())
 
+    def have_all_read(self, group: int) -> bool:
+        """Wait briefly for all workers to read their shares of a checkpoint. Raises PeerLost if none advances."""
+        return self._ask(requests.AwaitRestore(group))
+
     def close(self) -> None:
         """Close the connection."""
         self._connection.close()

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline._torch import collective_waits, thread_stacks
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.control.own_process import OwnProcess
 from paceline.control.stalls import own_stacks, watchdog
 from paceline.control.stalls.idle_report import MAX_GROUPS, IdleReport
@@ -138,7 +139,7 @@ class ProgressWatch:
         while True:
             now = time.monotonic()
             thread = self._thread_to_show()
-            progress = self._clock.since, collective_waits.operation_count()
+            progress = self._clock.since, collective_waits.operation_count(), ProgressReporter.last_advance
             report = ""
             if progress != last_progress:
                 last_progress = progress

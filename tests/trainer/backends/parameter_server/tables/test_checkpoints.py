@@ -7,11 +7,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.parameter_server.server import memory_budget, table_checkpoints, worker_connections
+from paceline.backends.parameter_server.server import memory_budget, worker_connections
 from paceline.backends.parameter_server.server.table_shard import TableShard
 from paceline.checkpoint import manifest as checkpoint_manifest
 from paceline.checkpoint import part_writer, weights
 from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.model import table_files
 from paceline.model.signature import Signature, TensorInfo
@@ -85,7 +86,7 @@ def test_verification_covers_the_tables(tmp_path):
     together(training(range(3)), tmp_path, workers=1, checkpoint=EVERY_SIXTH)
     damage(tmp_path / SAVED / "ps-0.1.tables.safetensors")
     location = Folder(tmp_path / SAVED)
-    [problem] = location.problems(location.manifest())
+    [problem] = lookup.problems(location, location.manifest())
     assert "ps-0.1.tables.safetensors: is corrupt" in problem
 
 
@@ -93,17 +94,17 @@ def test_verification_covers_the_tables(tmp_path):
 def test_all_servers_keep_their_workers_waiting_during_a_slow_save(tmp_path, monkeypatch, asks_for_state):
     keepalives = set()
     reply = Channel.reply
-    save = TableShard.save
+    content = TableShard.content
 
     def record(channel, kind, message=None):
         if kind is FrameKind.WAITING:
             keepalives.add(channel)
         reply(channel, kind, message)
 
-    def save_late(tables, path, with_state):
+    def save_late(tables, with_state):
         if with_state and tables.ordinal == 0:
             eventually(lambda: len(keepalives) == 2)
-        save(tables, path, with_state)
+        return content(tables, with_state)
 
     def script(worker):
         model, optimizers = distributed(worker, "SGD")
@@ -114,7 +115,7 @@ def test_all_servers_keep_their_workers_waiting_during_a_slow_save(tmp_path, mon
 
     monkeypatch.setattr(worker_connections, "PRESENCE_SECONDS", 0.05)
     monkeypatch.setattr(Channel, "reply", record)
-    monkeypatch.setattr(TableShard, "save", save_late)
+    monkeypatch.setattr(TableShard, "content", save_late)
     together(script, tmp_path, workers=1, shards=2, strategy="Asynchronous", checkpoint={"everySteps": 3})
     weights.export(Restored(Folder(tmp_path / "checkpoints/step-000000003")), tmp_path / "model.safetensors")
     assert_close(load_file(tmp_path / "model.safetensors"), one_process("SGD", 1, steps=3))
@@ -134,10 +135,14 @@ def test_updates_do_not_wait_for_the_dense_files(tmp_path, monkeypatch):
 
 
 def test_failed_save_does_not_stop_the_training(tmp_path, monkeypatch, caplog):
-    def fail(*_):
-        raise OSError("the disk is full")
+    write = Folder.write
 
-    monkeypatch.setattr(table_checkpoints.TableWriter, "_fill", fail)
+    def fail(*arguments, on_staged=None):
+        if on_staged:
+            raise OSError("the disk is full")
+        return write(*arguments)
+
+    monkeypatch.setattr(Folder, "write", fail)
     together(training(range(5)), tmp_path, workers=1, checkpoint=EVERY_SIXTH)
     assert "the training continues: ps-0: the disk is full" in caplog.text
     assert_close(saved(tmp_path), one_process("SparseAdam", 1, device="meta"))

@@ -109,7 +109,7 @@ class ShardConnection:
         self._pushed: dict[tuple[FrameKind, int], tuple[Header, list[memoryview]]] = {}
         self._channel: Channel | None = None
         self._since = math.inf  # When the connection was opened.
-        self._initialised = True
+        self._ready = LaneReady(initialised=True)
         self.bytes_sent = self.bytes_received = 0
         buckets = [shard.buckets[index] for index in self.buckets]
         self._codecs = bucket_codecs(buckets, signature.parameters, launch.spec.gradients.encoding)
@@ -237,7 +237,7 @@ class ShardConnection:
         hello = replace(header, kind=FrameKind.HELLO)
         seeded = self._tables.seeded() if self._tables else ()
         introduction = LaneHello(WORKER, "lane", self._signature.to_json(), self.number, self._group, seeded)
-        self._initialised = parse(channel.introduce(hello, introduction), LaneReady).initialised
+        self._ready = parse(channel.introduce(hello, introduction), LaneReady)
         return channel
 
     def _resend(self) -> None:
@@ -247,7 +247,7 @@ class ShardConnection:
 
     def _commit(self, channel: Channel, commit: Commit) -> PushAnswer:
         joining = commit.header.kind is FrameKind.JOIN
-        if joining and self.launch.ordinal == 0 and not self._initialised:
+        if joining and self.launch.ordinal == 0 and not self._ready.initialised:
             for index in self.buckets:
                 pieces = self._targets.pieces(self.shard.buckets[index])
                 channel.send(replace(commit.header, kind=FrameKind.INITIAL, bucket=index), pieces)
@@ -255,7 +255,7 @@ class ShardConnection:
                 channel.send(replace(commit.header, kind=FrameKind.ROWS), pieces)
         if commit.rows is not None:
             channel.send(replace(commit.header, kind=FrameKind.ROWS), commit.rows, more=True)
-        if commit.untrained and not (joining and self._initialised):
+        if commit.untrained and (not joining or not self._ready.initialised or self._ready.restores):
             channel.send(replace(commit.header, kind=FrameKind.STATICS), untrained_codec.encode(commit.untrained))
         if commit.state:
             channel.send(replace(commit.header, kind=FrameKind.STATE), (memoryview(commit.state),))

@@ -2,16 +2,18 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.restore import fill
 from paceline.backends.parameter_server.server.shard import Shard
-from paceline.backends.parameter_server.server.table_checkpoints import PartWithTables, TableWriter
+from paceline.backends.parameter_server.server.table_checkpoints import TableWriter
 from paceline.backends.parameter_server.server.untrained_tensors import UntrainedTensors
-from paceline.checkpoint import part_writer, weights
+from paceline.checkpoint import frozen_files, part_writer, weights
 from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.part_writer import Part, PartWriter
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.schedule import StepEnds
@@ -19,6 +21,7 @@ from paceline.checkpoint.storage import lookup
 from paceline.control.checkpoint_controller import CheckpointController
 from paceline.control.key_value_store import KeyValueStore
 from paceline.control.membership import Membership
+from paceline.model.tensor_bytes import Data
 from paceline_core.events import Action, Apply, Event, Save
 from paceline_core.launch import Launch
 
@@ -61,19 +64,28 @@ class ShardCheckpoints(CheckpointController):
             unsaved=lambda: spec.knobs.local is not None or sum(self._versions.values()) > record.step,
             lacks_server=lacks_server,
         )
+        self._report = report_part or partial(self.add_part, 0)
         self._writer: PartWriter | None = None
         self._root = None if spec.checkpoint is None else lookup.root(launch)
         if self._root is not None:
-            self._writer = PartWriter(launch.ordinal, self._root, report_part or partial(self.add_part, 0))
+            self._writer = PartWriter(launch.ordinal, self._root, self._report)
 
     def version(self, group: int) -> int:
         """Return an optimizer group's starting version."""
         return self.restored.version(group) if self.restored else 0
 
     def prepare(self, executor: Executor, group: int) -> None:
-        """Restore an optimizer group's shard, if there is one to restore. Raises ModelMismatch, CheckpointDamaged."""
-        if self.restored is not None and not self.restored.lacks(group):
-            fill(executor, self.restored, group)
+        """Have a new executor start from the checkpoint, if there is one. Raises ModelMismatch, CheckpointDamaged."""
+        restored = self.restored
+        if restored is None or restored.lacks(group):
+            return
+
+        def restore(sent: Mapping[int, Data]) -> None:
+            progress = ProgressReporter(restored.manifest.step, self._report, is_restore=True)
+            fill(executor, restored, group, sent, progress)
+
+        restored.check_model(group, executor.shard.signature)
+        executor.resume(restored.version(group), restore)
 
     def after(self, group: int, event: Event, actions: Sequence[Action], order_of: OrderOf) -> Sequence[Action]:
         """Return the actions, plus a Save if a checkpoint is due and this update completes a step. Shard 0 only.
@@ -114,8 +126,10 @@ class ShardCheckpoints(CheckpointController):
         if executor.tables is None or isinstance(part, str):
             self._writer.write(save.step, part)
             return
-        tables = TableWriter(executor.tables, lookup.of_step(self._root, save.step), group)
-        self._writer.write(save.step, PartWithTables(part.step, part.pair, part.pairs, part.version, part, tables.file))
+        tables = TableWriter(
+            executor.tables, lookup.of_step(self._root, save.step), group, self._writer.progress(save.step)
+        )
+        self._writer.write(save.step, replace(part, started=[tables.file]))
         tables.is_read.wait()
 
     def close(self) -> None:
@@ -129,8 +143,12 @@ def copied(shard: Shard, untrained: UntrainedTensors, version: int, group: int, 
     """Return a copy of a shard's current state as one optimizer group's part of a checkpoint."""
     tensors = {name: part_writer.copy(tensor) for name, tensor in shard.state().items()}
     state = [(cut, {k: part_writer.copy(v) for k, v in values.items()}) for cut, values in shard.optimizer_states()]
-    signature = None
-    if shard.ordinal == 0:
-        tensors |= weights.untrained_tensors(shard.signature, untrained.all())
-        signature = shard.signature.to_json()
-    return Part(save.step, group, save.pairs, version, tensors, state, signature)
+    part = Part(save.step, group, save.pairs, version, tensors, state, None)
+    if shard.ordinal:
+        return part
+    # A change replaces an untrained tensor's memory, so these need no copy.
+    current = weights.untrained_tensors(shard.signature, untrained.all())
+    files = frozen_files.of_whole_model(group, shard.signature, current, {})
+    frozen = [untrained.files.take(file, lambda tensor: tensor) for file in files]
+    tensors |= frozen_files.without(current, files)
+    return replace(part, tensors=tensors, signature=shard.signature.to_json(), frozen=frozen)

@@ -21,7 +21,7 @@ from paceline.backends.parameter_server.server.untrained_tensors import Untraine
 from paceline.model.tensor_bytes import Bytes, Data
 from paceline.telemetry.process_trace import Update
 from paceline_core import finiteness
-from paceline_core.errors import NotFinite, UsageError
+from paceline_core.errors import CheckpointDamaged, NotFinite, UsageError
 from paceline_core.events import Action, Admit, Apply, Postpone, Refresh, Reject, Reply, Save
 from paceline_core.finiteness import NONFINITE
 
@@ -71,7 +71,9 @@ class Executor:
     ) -> None:
         self.shard = shard
         self.tables = tables
-        self.is_saving = False  # Updates wait until all servers have written their tables.
+        self.waits_for_storage = False  # Updates wait for a restore, or until all servers have written their tables.
+        self._fill: Callable[[Mapping[int, Data]], None] | None = None
+        self._is_resumed = False
         self.rules = rules
         self._save = save
         self._merging = rules.merging
@@ -103,8 +105,15 @@ class Executor:
         self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
         self._thread.start()
 
-    def restored(self, version: int) -> None:
-        """Record that the shard was filled from a checkpoint. Call this before the first order."""
+    @property
+    def is_restoring(self) -> bool:
+        """Return True until the shard is filled from its checkpoint."""
+        return self._fill is not None
+
+    def resume(self, version: int, fill: Callable[[Mapping[int, Data]], None]) -> None:
+        """Have `fill` load a checkpoint once all workers have joined. It receives worker 0's untrained tensors."""
+        self._fill = fill
+        self._is_resumed = True
         self.version = version
         self.has_parameters = True
 
@@ -209,7 +218,7 @@ class Executor:
                         self._execute(*order)
                     except Interrupted:
                         self._halted = True
-        except (UsageError, NotFinite) as error:
+        except (UsageError, NotFinite, CheckpointDamaged) as error:
             self.outcomes.fail(error)
         except Exception as error:
             error.add_note("the update on the server failed")
@@ -228,9 +237,9 @@ class Executor:
         for action in actions:
             match action:
                 case Save():
-                    self.is_saving = self.tables is not None
+                    self.waits_for_storage = self.tables is not None
                     self._save(self, action)
-                    self.is_saving = False
+                    self.waits_for_storage = False
                 case Apply():
                     # A worker that is held back gets its reply later.
                     immediate = {r.worker: r for r in replies if r.version == action.version}
@@ -242,9 +251,7 @@ class Executor:
                     self.lowest = action.lowest
                     self.is_replicated = False
                     self.pushes.pop(action.worker, None)  # Left over from its previous incarnation.
-                    # Only the first process to join sends untrained tensors.
-                    incarnation = action.incarnation if self.untrained.are_initialized else None
-                    self.untrained.take(action.worker, self._sent_by(action.worker, incarnation))
+                    self._initialize(action)
                     joined = Outcome(
                         action.incarnation, 0, True, action.version, reached=action.step, watched=self._watched
                     )
@@ -265,6 +272,18 @@ class Executor:
                         action.incarnation, action.step, False, action.version, action.delay, action.reason
                     )
                     self._reject(action.worker, rejected)
+
+    def _initialize(self, admit: Admit) -> None:
+        """Load the checkpoint, or else take the untrained tensors, which only the first process to join sends."""
+        incarnation = admit.incarnation if self.untrained.are_initialized else None
+        sent = self._sent_by(admit.worker, incarnation)
+        if self._fill is not None:
+            self.waits_for_storage = True
+            self._fill(sent)
+            self._fill = None
+            self.waits_for_storage = False
+        elif not self._is_resumed:
+            self.untrained.take(admit.worker, sent)
 
     def _apply(self, action: Apply, replies: dict[int, Reply], ordered: float) -> None:
         began = time.monotonic()

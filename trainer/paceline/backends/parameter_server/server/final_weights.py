@@ -7,7 +7,7 @@ import torch
 from paceline.backends.parameter_server.server.executor import Executor
 from paceline.backends.parameter_server.server.shard import Shard
 from paceline.checkpoint import weights
-from paceline.model import weight_files
+from paceline.model import safetensors_files, weight_files
 from paceline.telemetry import json_text
 from paceline_core.launch import Launch
 
@@ -39,7 +39,8 @@ def write(executor: Executor, group: int, folder: Path) -> None:
     if shard.ordinal == 0:
         (folder / weight_files.signature_file(group)).write_text(json_text.dumps(shard.signature.to_json()))
     if executor.tables:
-        executor.tables.save(folder / weight_files.tables_file(shard.ordinal, group), with_state=False)
+        path = folder / weight_files.tables_file(shard.ordinal, group)
+        safetensors_files.write(path, executor.tables.content(with_state=False))
     weights.save(shard.state() | _untrained(executor, shard), folder / weight_files.shard_file(shard.ordinal, group))
 
 

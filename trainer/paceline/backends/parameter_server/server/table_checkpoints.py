@@ -1,30 +1,30 @@
 """Save and restore a server's embedding tables without a second copy in memory."""
 
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy
+import torch
 
 from paceline.backends.parameter_server.server.bank_shard import Column
 from paceline.backends.parameter_server.server.table_shard import TableShard
+from paceline.checkpoint import saved_tensors
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import TABLES_KIND
-from paceline.checkpoint.part_writer import Part
+from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.model import safetensors_files, table_files
-from paceline.model.safetensors_files import StoredTensor
+from paceline.model import table_files
 from paceline.model.table_layout import STRIPE
+from paceline.model.tensor_files import TensorReader
 from paceline_core import finiteness
-from paceline_core.errors import CheckpointDamaged
 
 
 class TableWriter:
     """The write of one server's live tables, in a thread of its own so that it waits for no other part's upload."""
 
-    def __init__(self, tables: TableShard, where: CheckpointLocation, group: int) -> None:
+    def __init__(self, tables: TableShard, where: CheckpointLocation, group: int, progress: ProgressReporter) -> None:
+        self._progress = progress
         self._tables = tables
         self._where = where
         self._name = f"ps-{tables.ordinal}.{group}.{TABLES_KIND}.safetensors"
@@ -38,55 +38,43 @@ class TableWriter:
             if (name := self._tables.first_not_finite()) is not None:
                 raise ValueError(finiteness.of_weights(name))
             self._where.at_once().check_replaceable()  # The training must not wait for a store that is down.
-            return self._where.write(self._name, self._fill)
+            content = self._tables.content(with_state=True)
+            self._progress.expect(content.nbytes)
+            return self._where.write(self._name, content, self._progress.advance, on_staged=self.is_read.set)
         finally:
             self.is_read.set()
 
-    def _fill(self, path: Path) -> None:
-        self._tables.save(path, with_state=True)
-        self.is_read.set()
 
-
-@dataclass
-class PartWithTables:
-    """A copy of the dense shard for a PartWriter, and the tables' file that is being written."""
-
-    step: int
-    pair: int
-    pairs: int
-    version: int
-    dense: Part
-    tables: Future[StoredFile]
-
-    def write(self, where: CheckpointLocation, ordinal: int) -> list[StoredFile]:
-        """Wait for the tables, and write the other files."""
-        return [self.tables.result(), *self.dense.write(where, ordinal)]
-
-
-def restore(tables: TableShard, restored: Restored, group: int) -> None:
+def restore(tables: TableShard, restored: Restored, group: int, progress: ProgressReporter) -> None:
     """Fill the tables from the files of any number of servers. Raises CheckpointDamaged."""
     names = restored.files(group, TABLES_KIND)
     common = numpy.gcd(len(names), tables.servers)
+    wanted = {
+        table_files.key(number, column): (part, column)
+        for number, part in enumerate(tables.parts)
+        for column in (table_files.STEP, *part.columns())
+    }
     for writer, name in enumerate(names):
         if writer % common != tables.ordinal % common:  # The two servers have no stripe in common.
             continue
-        with restored.local(name) as path:
-            try:
-                stored = safetensors_files.contents(path)[0]
-                for number, part in enumerate(tables.parts):
-                    part.steps[:] = numpy.frombuffer(stored[table_files.key(number, table_files.STEP)].read(), "<i8")
-                    for column_name, column in part.columns().items():
-                        saved = stored[table_files.key(number, column_name)]
-                        _fill(column, tables, saved, range(writer, part.bank.first_stripes[-1], len(names)))
-            except (OSError, KeyError, ValueError) as error:
-                raise CheckpointDamaged(f"{restored.inside(name)}: cannot be read: {error}") from error
+        with saved_tensors.opened(restored, name, progress) as file:
+            if missing := wanted.keys() - {info.name for info in file.infos}:
+                raise ValueError(f"it lacks {min(missing)}")
+            for info in (info for info in file if info.name in wanted):
+                part, column = wanted[info.name]
+                if column == table_files.STEP:
+                    part.steps[:] = file.load(info).numpy()
+                else:
+                    _fill(part.columns()[column], tables, file, range(writer, part.bank.first_stripes[-1], len(names)))
 
 
-def _fill(column: Column, tables: TableShard, saved: StoredTensor, stripes: range) -> None:
+def _fill(column: Column, tables: TableShard, file: TensorReader, stripes: range) -> None:
     """Copy those of the saved `stripes` that this server holds."""
-    own = column.records.view(numpy.uint8).reshape(-1, STRIPE * column.records.itemsize)
-    count = max(1, table_files.PIECE_BYTES // table_files.stripe_bytes(saved))
-    for start in range(0, len(stripes), count):
-        positions, holders = numpy.divmod(numpy.array(stripes[start : start + count]), tables.servers)
+    size = STRIPE * column.records.itemsize
+    own = column.records.view(numpy.uint8).reshape(-1, size)
+    buffer = torch.empty(max(1, table_files.PIECE_BYTES // size), size, dtype=torch.uint8, device="cpu")
+    for start in range(0, len(stripes), len(buffer)):
+        positions, holders = numpy.divmod(numpy.array(stripes[start : start + len(buffer)]), tables.servers)
         is_own = holders == tables.ordinal
-        own[positions[is_own]] = table_files.read_stripes(saved, start, len(positions))[is_own]
+        file.fill(saved := buffer[: len(positions)])
+        own[positions[is_own]] = saved.numpy()[is_own]

@@ -5,7 +5,6 @@ import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy
@@ -15,8 +14,8 @@ from paceline.backends.parameter_server.row_codec import Buffer, RowPush, Rows, 
 from paceline.backends.parameter_server.server.bank_shard import BankShard, Records
 from paceline.backends.parameter_server.server.row_history import Overwritten, RowHistory, undo
 from paceline.backends.parameter_server.server.shard import Push
-from paceline.checkpoint import weights
-from paceline.model import row_updates, table_files, table_layout
+from paceline.files.content import Content
+from paceline.model import row_updates, table_files, table_layout, tensor_files
 from paceline.model.embeddings import SeededTable
 from paceline.model.finite_gradients import all_finite
 from paceline.model.signature import Signature
@@ -136,15 +135,15 @@ class TableShard:
             if self._history:
                 self._history.add(Overwritten(version, [rows.ids for rows in mean.banks], kept))
 
-    def save(self, path: Path, with_state: bool) -> None:
-        """Write this server's file (model/table_files.py) from the live rows. Raises OSError."""
+    def content(self, with_state: bool) -> Content:
+        """Return this server's file (model/table_files.py), which is written from the live rows."""
         found: dict[str, torch.Tensor] = {}
         for number, part in enumerate(self.parts):
             own = {name: column.values for name, column in part.columns().items()}
             own[table_files.STEP] = torch.from_numpy(part.steps)
             wanted = own if with_state else [table_files.WEIGHT]
             found |= {table_files.key(number, name): own[name] for name in wanted}
-        weights.save(found, path, table_files.metadata(self.servers))
+        return tensor_files.content(found, table_files.metadata(self.servers))
 
     def first_not_finite(self) -> str | None:
         """Return the name of the first table with a non-finite weight on this server, or None."""

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from paceline.checkpoint.frozen_files import FrozenFiles
 from paceline.model.signature import TensorInfo
 from paceline.model.tensor_bytes import Data
 
@@ -22,6 +23,7 @@ class UntrainedTensors:
     def __init__(self, infos: Sequence[TensorInfo]) -> None:
         self._infos = infos
         self._held: dict[int, UntrainedTensor] = {}
+        self.files = FrozenFiles()
         self._clock = 0
         self._sent_at: dict[int, int] = {}  # By worker: the last sequence number that it has seen.
 

@@ -93,7 +93,7 @@ class WorkerConnections:
             executor = self._executor_for(group, self.membership.agree(hello.worker, signature, channel, group))
             incoming = self._replace(group, hello.worker, number, channel, len(executor.shard.buckets))
             channel.set_timeout(self.launch.step_limit)
-            channel.reply(FrameKind.READY, LaneReady(executor.has_parameters))
+            channel.reply(FrameKind.READY, LaneReady(executor.has_parameters, executor.is_restoring))
             lane = Lane(self.launch, executor, incoming, hello.worker, number, introduction.tables)
             WorkerConnection(self, group, executor, channel, lane, incoming.connection_locks[number]).run()
         finally:
@@ -175,7 +175,7 @@ class WorkerConnection:
         timeout = self.connections.launch.step_limit
         limit = time.monotonic() + timeout
         while not wait([state], min(PRESENCE_SECONDS, timeout)).done:
-            if self.executor.is_saving:
+            if self.executor.waits_for_storage:
                 self.channel.reply(FrameKind.WAITING)
                 limit = time.monotonic() + timeout
             if time.monotonic() > limit:
@@ -195,8 +195,8 @@ class WorkerConnection:
         """Wait for the outcome of a push or join.
 
         The timeout is suspended while a lost worker's replacement is starting, while other workers keep making local
-        steps, and while the servers save their tables. If updates do not need all workers, the first timeout drops the
-        silent ones instead of failing. A join always waits for all workers.
+        steps, and while the servers load a checkpoint or save their tables. If updates do not need all workers, the
+        first timeout drops the silent ones instead of failing. A join always waits for all workers.
 
         Shard 0 limits the wait for a replacement (Membership.not_replaced). If updates need all workers, followers
         leave the timeout to shard 0 too, because only it knows of every loss.
@@ -212,7 +212,7 @@ class WorkerConnection:
                 return outcome
             if self.channel.is_broken():
                 raise PeerLost(f"{self.channel.peer} is gone")
-            if self.executor.is_saving or (waits and (follows or self._others_are_active(timeout))):
+            if self.executor.waits_for_storage or (waits and (follows or self._others_are_active(timeout))):
                 self.channel.reply(FrameKind.WAITING)
                 limit = time.monotonic() + timeout_here
             if time.monotonic() < limit:

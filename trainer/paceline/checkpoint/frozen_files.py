@@ -1,0 +1,197 @@
+"""Keep frozen weights in files of their own, which are written once and linked into each later checkpoint.
+
+A file's bytes follow from its tensors alone. So a resume can hash the weights that the script has loaded, and need not
+open a file that has the same checksum.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy
+import torch
+
+from paceline.checkpoint.manifest import FROZEN, StoredFile
+from paceline.checkpoint.progress import ProgressReporter
+from paceline.checkpoint.restore import Restored
+from paceline.checkpoint.storage import daemon_threads
+from paceline.checkpoint.storage.location import Advance, CheckpointLocation
+from paceline.files.content import Content
+from paceline.model import tensor_files
+from paceline.model.signature import Signature
+from paceline.model.tensor_bytes import storable
+
+FILE_BYTES = 256 << 20  # A changed tensor rewrites its file, and S3 copies at most 5 GB in one request.
+LARGE_BUFFER = 1 << 20  # A buffer of this many bytes is usually constant: a mask, or quantized weights.
+WORDS = 1 << 20  # Per sum of a fingerprint.
+THREADS = 4
+Tensors = Mapping[str, torch.Tensor]
+
+
+class Stored(NamedTuple):
+    """The newest copy of a file, and the fingerprint of its tensors."""
+
+    fingerprint: object
+    location: CheckpointLocation
+    file: StoredFile
+
+
+@dataclass(frozen=True, eq=False)
+class FrozenFile:
+    """The tensors of one file, by their keys in it."""
+
+    name: str
+    tensors: Tensors
+    metadata: Mapping[str, str] = field(default_factory=dict)
+
+    def fingerprint(self) -> object:
+        """Return a value that changes with any bit of the file. It is computed on the tensors' device."""
+        layout = [(key, each.shape, each.dtype) for key, each in self.tensors.items()]
+        return layout, self.metadata, _weighted_sums(self.tensors.values())
+
+
+@dataclass(frozen=True)
+class FrozenPart:
+    """One file of a checkpoint in progress. With an `earlier` copy, its tensors are the model's live ones."""
+
+    name: str
+    tensors: Tensors
+    content: Content
+    fingerprint: object
+    earlier: Stored | None
+    known: dict[str, Stored]
+
+    def link(self, where: CheckpointLocation) -> StoredFile | None:
+        """Link the earlier copy into a checkpoint, or return None if there is none to link."""
+        if self.earlier is None or not where.link(self.earlier.location, self.earlier.file):
+            return None
+        self.known[self.name] = self.earlier._replace(location=where)
+        return self.earlier.file
+
+    def write(self, where: CheckpointLocation, progress: ProgressReporter) -> StoredFile:
+        """Write the file. Raises a storage error, or ValueError if live tensors have changed meanwhile."""
+        self.known.pop(self.name, None)
+        file = where.write(self.name, self.content, progress.advance)
+        if self.earlier is not None and file != self.earlier.file:
+            raise ValueError(f"the script changed frozen weights while {self.name} was written")
+        self.known[self.name] = Stored(self.fingerprint, where, file)
+        return file
+
+
+class FrozenFiles:
+    """One writer's record of its stored files. The writer's thread updates it, through the parts that it is given."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, Stored] = {}
+
+    def take(self, file: FrozenFile, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
+        """Return a file's part in a checkpoint. Its tensors are copied only if they have changed."""
+        fingerprint = file.fingerprint()
+        earlier = self._known.get(file.name)
+        tensors = {key: tensor.detach() for key, tensor in file.tensors.items()}
+        if earlier is None or earlier.fingerprint != fingerprint:
+            earlier = None
+            tensors = {key: copy(tensor) for key, tensor in tensors.items()}
+        content = tensor_files.content(tensors, file.metadata)
+        return FrozenPart(file.name, tensors, content, fingerprint, earlier, self._known)
+
+    def retake(self, part: FrozenPart, newer: Tensors, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
+        """Return a whole model's part with those of the `newer` tensors that belong to it."""
+        if newer.keys().isdisjoint(part.tensors):
+            return part
+        return self.take(FrozenFile(part.name, {key: newer.get(key, each) for key, each in part.tensors.items()}), copy)
+
+    @contextmanager
+    def restoring(
+        self, files: Sequence[FrozenFile], restored: Restored, progress: ProgressReporter
+    ) -> Iterator[list[FrozenFile]]:
+        """Yield the files whose tensors already have the checkpoint's values. The caller loads the others.
+
+        The next save links all those that then equal the checkpoint's.
+        """
+        different = self._compare(files, restored, progress.advance)
+        yield [file for file in files if file not in different]
+        self._compare(different, restored, lambda _: progress.advance(0))
+
+    def _compare(self, files: Sequence[FrozenFile], restored: Restored, advance: Advance) -> list[FrozenFile]:
+        """Record the files that equal the checkpoint's, and return the others."""
+
+        def is_same(file: FrozenFile) -> bool:
+            stored = restored.stored.get(file.name)
+            content = tensor_files.content(file.tensors, file.metadata)
+            if stored is None or stored.nbytes != content.nbytes:
+                return False
+            digest = hashlib.sha256()
+            for piece in content.pieces():
+                digest.update(piece)
+            return digest.hexdigest() == stored.sha256
+
+        different = []
+        for file, same in zip(files, daemon_threads.map_ahead(is_same, files, THREADS), strict=True):
+            if same:
+                self._known[file.name] = Stored(file.fingerprint(), restored.place, restored.stored[file.name])
+            else:
+                different.append(file)
+            advance(restored.stored[file.name].nbytes if same else 0)
+        return different
+
+
+def divide(prefix: str, *groups: Tensors) -> list[FrozenFile]:
+    """Divide tensors into files. Different groups may change at different times, so they share no file."""
+    files: list[dict[str, torch.Tensor]] = []
+    for group in groups:
+        room = -1
+        for key, tensor in group.items():
+            if tensor.nbytes > room:
+                files.append({})
+                room = FILE_BYTES
+            files[-1][key] = tensor
+            room -= tensor.nbytes
+    return [FrozenFile(f"{prefix}{FROZEN}{number}.safetensors", each) for number, each in enumerate(files)]
+
+
+def of_whole_model(pair: int, signature: Signature, untrained: Tensors, in_optimizer: Tensors) -> list[FrozenFile]:
+    """Return the files of a whole model's frozen parameters and large buffers, which the first writer saves."""
+    outside = {info.name: untrained[info.name] for info in signature.frozen}
+    return divide(
+        f"ps-0.{pair}",
+        {name: each for name, each in outside.items() if not each.requires_grad},
+        {name: each for name, each in outside.items() if each.requires_grad},  # Another optimizer may train these.
+        {info.name: untrained[info.name] for info in signature.buffers if info.nbytes >= LARGE_BUFFER},
+        in_optimizer,
+    )
+
+
+def without(tensors: Tensors, files: Iterable[FrozenFile]) -> dict[str, torch.Tensor]:
+    """Return the tensors that are in none of the files."""
+    keys = {key for file in files for key in file.tensors}
+    return {key: tensor for key, tensor in tensors.items() if key not in keys}
+
+
+def _weighted_sums(tensors: Iterable[torch.Tensor]) -> list[list[int]]:
+    """Sum the tensors' 32-bit words with random 64-bit weights.
+
+    This is a universal hash: the chance that a change keeps a sum is about 2^-32 at most. A plain sum would miss a
+    permutation, and SHA-256 would need the weights on the host.
+    """
+    by_device: dict[torch.device, list[torch.Tensor]] = {}
+    for tensor in tensors:
+        by_device.setdefault(tensor.device, []).append(storable(tensor.detach()))
+    result = []
+    for device, own in by_device.items():
+        count = min(WORDS, max(each.nbytes for each in own))
+        weights = torch.from_numpy(numpy.random.PCG64(0).random_raw(count).view(numpy.int64)).to(device)
+        wide = torch.empty_like(weights)
+        chunks = (chunk for each in own for chunk in _words(each))
+        sums = [wide[: len(chunk)].copy_(chunk).mul_(weights[: len(chunk)]).sum() for chunk in chunks]
+        result.append(torch.stack(sums).tolist())
+    return result
+
+
+def _words(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    data = tensor_files.raw(tensor)
+    is_aligned = len(data) > 0 and not (len(data) % 4 or data.storage_offset() % 4 or data.data_ptr() % 4)
+    chunks: Sequence[torch.Tensor] = (data.view(torch.int32) if is_aligned else data).split(WORDS)
+    return chunks
