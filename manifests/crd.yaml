@@ -2853,6 +2853,9 @@ spec:
                   resumedFrom:
                     type: integer
                     description: Step of the checkpoint that this attempt resumed from.
+                  transfer:
+                    type: string
+                    description: Bytes and time left of a long save or restore in progress.
               workload:
                 type: string
                 description: Name of the Kueue Workload, if the training is queued or runs on Kueue's quota.

@@ -110,3 +110,17 @@ def test_unsafe_checkpoint_volume_warns_once_and_runs(volume: dict[str, Any]) ->
         assert "ReadWriteMany" in message
 
     run(test)
+
+
+def test_status_shows_a_restore_while_it_lasts():
+    restoring = report(50, 0, transfer={"operation": "restoring", "message": "1 GB of 9 GB"})
+    during = follow(restoring)[0]
+    assert during["reason"] == "Restoring"
+    assert during["message"] == during["checkpoint"]["transfer"] == "1 GB of 9 GB"
+    for later in (None, report(50, 0)):
+        assert "transfer" not in follow(restoring, later)[0]["checkpoint"]
+
+
+def test_short_grace_period_posts_an_event():
+    warned = follow(report(50, 0, grace_warning="set it to 70"), None)[0]
+    assert ("Warning", "GracePeriodTooShort", "set it to 70") in news(follow()[0], warned)

@@ -333,3 +333,13 @@ def test_batch_needed_error_restarts_worker_with_a_dry_run() -> None:
     assert (failure.scope, failure.reason, failure.message) == ("worker-1", "BatchNeeded", "worker-1: no batch")
     assert scene.state.restarts_by_reason == {"worker": {"batch": 1}}
     assert resumption.needs_dry_run(scene.observed)
+
+
+def test_damaged_checkpoint_restarts_all_pods_without_counting():
+    spec = a_spec(checkpoint={"everySteps": 10, "to": "s3://bucket/x"}, runPolicy={"backoffLimit": 0})
+    scene = Scene(spec, joined=True).running()
+    scene.replaceable, scene.reported_at = frozenset({0, 1}), scene.now + 1
+    scene.fail("worker-0", details={"kind": "PeerLost", "message": "the ring broke", "victim": True})
+    scene.fail("worker-1", details={"kind": "CheckpointSkipped", "message": "x: is corrupt", "victim": False})
+    state = decide(scene.observed).state
+    assert (state.broken.reason, state.restarts, state.result, state.nodes) == ("CheckpointSkipped", 0, None, ())

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -106,6 +107,33 @@ def test_record_tracks_resume_and_damaged_checkpoints() -> None:
     }
     assert exported(instruments)['failures_total{op="restore",reason="checksum"}'] == 1
     assert exported(instruments)['duration_seconds_sum{op="restore"}'] == 2.0
+
+
+def test_long_transfer_shows_the_bytes_of_all_processes_and_the_time_left(caplog):
+    caplog.set_level("INFO", "paceline")
+    record, _ = recording()
+    record.resumed(MANIFEST, 2, 0)
+    record.progressed(0, 150, Progress(10, 0, 1.0, is_restore=True, is_over=True))
+    record.progressed(1, 150, Progress(4, 0, 5.0, is_restore=True))
+    assert caplog.messages == ["restoring step 150: 14 bytes of 42 bytes, about 10 s left"]
+    assert record.to_json(150)["transfer"]["message"] == caplog.messages[0]
+    record.progressed(1, 150, Progress(32, 0, 9.0, is_restore=True, is_over=True))
+    for ordinal in (0, 1):
+        record.progressed(ordinal, 160, Progress(10, 90, 300.0))
+    record.part_saved(0)
+    assert record.to_json(160)["transfer"]["message"] == "saving step 160: 100 bytes of 180 bytes, about 4 min left"
+    record.saved(MANIFEST, 540)
+    assert "transfer" not in record.to_json(160)
+
+
+@pytest.mark.parametrize(("seconds", "frozen", "warnings"), [(26, 0, 0), (40, 0, 1), (40, 1000, 0)])
+def test_save_beyond_the_grace_period_warns_once_with_the_value_to_set(caplog, seconds, frozen, warnings):
+    record, _ = recording()
+    first = replace(MANIFEST, files=(*MANIFEST.files, StoredFile("ps-0.0.frozen-0.safetensors", frozen, "")))
+    for _ in range(2):
+        record.check_grace(first, seconds, 30)
+    assert len(caplog.messages) == caplog.text.count("terminationGracePeriodSeconds to 70") == warnings
+    assert ("grace_warning" in record.to_json(0)) == bool(warnings)
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])

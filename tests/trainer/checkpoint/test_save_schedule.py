@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from paceline.backends.all_reduce import coordinator_checkpoints
 from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.checkpoint import manifest
 from paceline.checkpoint.record import CheckpointRecord
@@ -20,7 +21,7 @@ from paceline.control.store_requests import AfterStep, StepEnded
 from paceline.telemetry import metrics
 from paceline.transport.messages import plain
 from paceline_core.checkpoint_policy import Checkpoint
-from paceline_core.errors import ProtocolError
+from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import Level, TrainingSpec
 from tests.support.inprocess import ID
@@ -113,6 +114,15 @@ def asked(tmp_path: Path) -> Iterator[CheckpointCoordinator]:
     coordinator = CheckpointCoordinator(tmp_path)
     yield coordinator
     coordinator.checkpoints.close()
+
+
+def test_workers_wait_for_a_restore_for_as_long_as_it_advances(asked, monkeypatch):
+    monkeypatch.setattr(coordinator_checkpoints, "ANSWER_SECONDS", 0)
+    asked.record.advanced -= 601
+    with pytest.raises(PeerLost, match="worker-1 read nothing of the checkpoint for 600 s"):
+        asked.ask(0, "restored", group=0)
+    asked.ask(1, "saved", part={"step": 4, "progress": {"done": 1, "total": 0, "seconds": 9000, "is_restore": True}})
+    assert [asked.ask(worker, "restored", group=0) for worker in (0, 1, 0)] == [False, True, True]
 
 
 def test_all_workers_get_the_same_save_decision(asked: CheckpointCoordinator) -> None:

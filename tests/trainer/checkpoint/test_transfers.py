@@ -107,7 +107,7 @@ def requests(monkeypatch):
 def test_requests_of_a_restart_grow_with_the_workers_and_the_coordinator_reads_no_tensors(requests):
     def restart(workers):
         policy = {"everySteps": 1, "to": f"s3://bucket/{workers}"}
-        coordinator = launch(Role.COORDINATOR, strategy="AllReduce", workers=workers, checkpoint=policy, resume=NEWEST)
+        coordinator = launch(Role.COORDINATOR, workers=workers, checkpoint=policy, resume=NEWEST)
         where = lookup.of_step(lookup.root(coordinator), 1)
         files = [write_state(where, rank, b"state") for rank in range(workers)]
         for rank in range(workers):

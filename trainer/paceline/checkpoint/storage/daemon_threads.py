@@ -41,7 +41,10 @@ def _submit(request: Callable[[], T]) -> "Future[T]":
         except BaseException as error:
             future.set_exception(error)
 
-    threading.Thread(target=answer, name="storage", daemon=True).start()
+    try:
+        threading.Thread(target=answer, name="storage", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no thread in an exit handler.
+        answer()
     return future
 
 

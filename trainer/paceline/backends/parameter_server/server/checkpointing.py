@@ -80,8 +80,12 @@ class ShardCheckpoints(CheckpointController):
         if restored is None or restored.lacks(group):
             return
 
+        def report(progress: PartReport) -> None:
+            executor.check_running()
+            self._report(progress)
+
         def restore(sent: Mapping[int, Data]) -> None:
-            progress = ProgressReporter(restored.manifest.step, self._report, is_restore=True)
+            progress = ProgressReporter(restored.manifest.step, report, is_restore=True)
             fill(executor, restored, group, sent, progress)
 
         restored.check_model(group, executor.shard.signature)

@@ -177,6 +177,11 @@ class Executor:
         """Stop executing actions. Calls queued by `ask` still run."""
         self._halted = True
 
+    def check_running(self) -> None:
+        """Raise Interrupted after `halt`, or once `stop` has cancelled a restore."""
+        if self._halted:
+            raise Interrupted
+
     def settle(self, version: int) -> None:
         """Apply the prepared update if it produces `version`. Call this through `ask`, after `halt`."""
         if self.prepared is not None and self.prepared.version == version:
@@ -186,6 +191,7 @@ class Executor:
 
     def stop(self) -> None:
         """Drain the queue and stop, then apply the changes that the most up-to-date script made after its last step."""
+        self._halted = self._halted or self.is_restoring
         self._orders.put(None)
         self._thread.join()
         if not self._final:
