@@ -206,7 +206,7 @@ def test_worker_that_nobody_waits_for_costs_only_its_own_share():
     [
         (WorkerFacts(throttled=0.8), "the CPU limit throttles it in 80% of", "Raise the pod's CPU limit"),
         (WorkerFacts(gpu_clock=705, gpu_limits=("heat",)), "the GPU is held at 705 MHz by heat", "cooling"),
-        (WorkerFacts(throttled=0.01), "(2.0 times as long)", "replaceStragglers"),
+        (WorkerFacts(throttled=0.01), "(2.0 times as long)", "move the worker"),
     ],
 )
 def test_machine_evidence_changes_the_advice(machine, evidence, advice):

@@ -113,6 +113,8 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("control/membership.py", "self._await_end"),
     ("control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
     ("worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
+    ("telemetry/worker/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next
+    ("telemetry/worker/loader_samples.py", "_answer"),
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),

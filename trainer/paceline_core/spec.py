@@ -321,9 +321,12 @@ class Gradients(Strict):
 
 
 class Observability(Strict):
-    """Settings for the metrics that a training exports."""
+    """Settings for what a training measures and exports."""
 
     level: Level = Field(default=Level.AUTO, description="How many series to export. Default: Auto.")
+    sample_stacks: bool = Field(
+        default=True, description="Sample the workers' Python stacks, so that findings name lines. Default: true."
+    )
 
 
 class Security(Strict):

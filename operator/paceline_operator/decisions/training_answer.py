@@ -66,7 +66,7 @@ class FindingReport:
     cost: float  # share of the step time
     evidence: str
     advice: str
-    first_rank: int | None = None  # A termination message has no ranks.
+    worst_rank: int | None = None  # A termination message has no ranks.
 
 
 @dataclass(frozen=True)
@@ -111,11 +111,11 @@ class TrainingProgress:
     @property
     def slowest_rank(self) -> int | None:
         """Return the slowest rank among those that may be slow because of their machine, and not of the script."""
-        if self.straggler is not None and self.findings:
+        if self.findings:
             findings = (f for f in self.findings if f.workers and f.cause in MACHINE_CAUSES and f.cost >= MOVING_COST)
             finding = next(findings, None)
-            if finding is None or finding.cause is not self.straggler.cause:
-                return None if finding is None else finding.first_rank
+            if finding is None or self.straggler is None or finding.cause is not self.straggler.cause:
+                return None if finding is None else finding.worst_rank
         slowest = self.straggler or self.slow_worker
         if slowest is None or slowest.cause not in (None, *MACHINE_CAUSES):
             return None
@@ -290,9 +290,11 @@ def _findings(reports: Any) -> tuple[FindingReport, ...]:
             texts = [_text(report[name], FINDING_LENGTH) or "" for name in ("workers", "node", "evidence", "advice")]
             words, node, evidence, advice = texts
             cost = round(_needed(report["cost"], 1), 2)
-            first = min(ranks, default=None)
+            worst = report["worst"] if report.get("worst") in ranks else min(ranks, default=None)
             named = names(ranks) if ranks else words
-            findings.append(FindingReport(Cause(report["cause"]), named, node, cost, evidence, advice, first))
+            findings.append(
+                FindingReport(Cause(report["cause"]), named, node, cost, evidence, advice, _count_or_none(worst))
+            )
     return tuple(findings)
 
 

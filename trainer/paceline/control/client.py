@@ -186,7 +186,7 @@ class ControlClient:
         steps, values = self._reporter.take(everything)
         if resumed_step:
             self._add_report(Report([], {}, resumed_step))
-        if steps or values or readers or weights or gradients:
+        if steps or values or readers or weights or gradients or everything:
             worker = self._reporter.describe()
             while len(steps) > MAX_ROWS:
                 self._add_report(Report(steps[:MAX_ROWS], {}, worker=worker))
@@ -195,7 +195,8 @@ class ControlClient:
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
-            self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker))
+            samples = self._reporter.take_samples(everything)
+            self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker, samples))
         self._send_reports()
 
     def _add_report(self, report: Report) -> None:

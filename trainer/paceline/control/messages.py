@@ -5,6 +5,7 @@ from typing import Annotated, Any
 import msgspec
 
 from paceline.model.signature import Signature
+from paceline.telemetry.reported_samples import ReportedSamples
 from paceline.telemetry.reported_step import ReportedStep, ReportedWorker
 from paceline.transport.frames import UNREADABLE
 from paceline.transport.messages import Count, Group, Hello, Message, Number
@@ -52,6 +53,7 @@ class Report(Message, frozen=True):
     non_finite_weights: tuple[str, ...] = msgspec.field(default=(), name="not_finite")
     checksums: tuple[Checksums, ...] = msgspec.field(default=(), name="weights")
     worker: ReportedWorker | None = None
+    samples: ReportedSamples | None = None
 
 
 class Leave(Message, frozen=True):

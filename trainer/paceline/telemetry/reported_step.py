@@ -7,7 +7,7 @@ import msgspec
 from paceline.terminal.text import printable
 from paceline.transport.messages import Count, Finite, Message, Number
 from paceline_core.attribution import PHASES
-from paceline_core.diagnosis.measurements import Work, WorkerFacts
+from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, Work, WorkerFacts
 
 REASON_LENGTH = 100  # Characters.
 NODE_LENGTH = 253  # Characters, as in Kubernetes.
@@ -16,6 +16,7 @@ LINK = ("encode", "send", "receive")
 # Limits that keep the diagnosis's arithmetic finite.
 SHORTEST_SECONDS = 1e-9
 LONGEST_SECONDS = 1e9
+Positive = Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
 
 
 class ReportedStep(Message, frozen=True):
@@ -72,9 +73,14 @@ class ReportedWorker(Message, frozen=True):
     gpu_clock: Count | None = None
     gpu_limits: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
     repeats_batches: bool = False
+    cpu: tuple[Positive, Positive, Positive, Finite, Finite] = CpuUse()
+    script: tuple[bool, bool, bool, bool, Count, bool, Count, Count] = ScriptSetup()
+    slowest_server: Count | None = None
 
     def facts(self) -> WorkerFacts:
         """Return the facts, with short, printable texts."""
         limits = tuple(printable(limit, REASON_LENGTH) for limit in self.gpu_limits)
         node = printable(self.node, NODE_LENGTH) or None
-        return WorkerFacts(node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches)
+        running, waiting = (min(1.0, max(0.0, share)) for share in self.cpu[3:])
+        more = CpuUse(*self.cpu[:3], running, waiting), ScriptSetup(*self.script), self.slowest_server
+        return WorkerFacts(node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches, *more)

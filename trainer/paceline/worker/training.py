@@ -112,7 +112,7 @@ class Training:
             collection = ScheduledCollection(every_steps)
             collection.start()
             after_step.append(collection.step_ended)
-        self._telemetry = telemetry = WorkerTelemetry.of(launch, after_step)
+        self._telemetry = telemetry = WorkerTelemetry.of(launch, after_step, launch.spec.observability.sample_stacks)
         self.clock = telemetry.clock
         self.injected_delay = telemetry.injected_delay
         self.load = telemetry.load
@@ -260,6 +260,9 @@ class Training:
 
     def shard(self, loader: Any, presharded: bool | None = None, lengths: Any = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
+        self.machine.set_up(
+            shards_data=True, balances_lengths=self.machine.script.balances_lengths or lengths is not None
+        )
         if isinstance(loader, ShardedLoader):
             if lengths is not None:
                 raise UsageError(ALREADY_SHARDED)
@@ -376,6 +379,7 @@ class Training:
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
         self._progress.start(native)
+        self.machine.set_up(is_distributed=not native)
 
     def _stepped_alone(self, *_: Any) -> None:
         self._has_stepped_alone = self.launch.world_size > 1
@@ -458,6 +462,7 @@ class Training:
                 self._fail_at_exit(problem, str(problem))
         self.store_client.close(leave=self.backend is None and not self._has_failed)
         self._progress.stop()
+        self._telemetry.sampler.stop()
         if self.injected_delay.part is Slowed.DATA and not self.injected_delay.used:
             log.warning("--slow data had no effect, because the data did not come through paceline.shard()")
 

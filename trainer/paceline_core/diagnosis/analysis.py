@@ -4,11 +4,12 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
-from paceline_core.diagnosis import explanation, what_if
+from paceline_core.diagnosis import explanation, samples, what_if
 from paceline_core.diagnosis.baseline import Baseline
-from paceline_core.diagnosis.findings import Finding
+from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.measurements import Work, WorkerFacts
-from paceline_core.diagnosis.slowdowns import Slowdowns
+from paceline_core.diagnosis.samples import Lines, Samples, WorkerSamples
+from paceline_core.diagnosis.slowdowns import Slowdown, Slowdowns
 from paceline_core.diagnosis.what_if import Losses
 
 WARM_UP_STEPS = 2  # A process's first steps include its start-up, and must not be added.
@@ -24,6 +25,10 @@ class Analysis:
 
     def __init__(self, facts: Sequence[WorkerFacts], in_lockstep: bool = True) -> None:
         self.whole = Losses.empty(len(facts))
+        self.samples = [WorkerSamples(samples.limit_for(len(facts))) for _ in facts]
+        # The samples of some workers when the latest two blocks of steps began. They may be ahead of the steps.
+        self._at_blocks = deque[list[Samples]]([[]], maxlen=2)
+        self._earlier: Lines = {}
         self._facts = facts
         self._in_lockstep = in_lockstep
         self._baseline = Baseline()
@@ -50,18 +55,35 @@ class Analysis:
     def recent_findings(self) -> list[Finding]:
         """Return the findings for the recent steps."""
         slowdown = self._slowdowns.current
-        return explanation.explain(self.recent(), self._facts, {slowdown.cause: slowdown} if slowdown else {})
+        return self._explain(self.recent(), {slowdown.cause: slowdown} if slowdown else {}, is_recent=True)
 
     def overall_findings(self) -> list[Finding]:
         """Return the findings for all steps."""
         slowdowns = self._slowdowns.costing(explanation.MIN_COST * self.whole.seconds)
-        return explanation.explain(self.whole, self._facts, slowdowns)
+        return self._explain(self.whole, slowdowns, is_recent=False)
+
+    def _explain(self, losses: Losses, slowdowns: Mapping[Cause, Slowdown], is_recent: bool) -> list[Finding]:
+        def lines(worker: int) -> Lines:
+            return self.samples[worker].lines(is_recent)
+
+        period = explanation.Period(losses, self._facts, slowdowns, lines, self._earlier, self._in_lockstep)
+        return explanation.explain(period)
+
+    def _block_ended(self, was_slow: bool) -> None:
+        """Keep the lines from before a slowdown, which may have started late in the previous block."""
+        if self._slowdowns.current is not None and not was_slow:
+            before = self._at_blocks[0] or self._at_blocks[-1]
+            self._earlier = samples.mean(each.per_step(each.lines) for each in before)
+        self._at_blocks.append([self.samples[rank].whole for rank in samples.spread_over(range(len(self.samples)))])
 
     def _analyze(self, number: int, stages: Mapping[int, Mapping[int, Work]]) -> None:
         step = what_if.analyze(stages, self._baseline, self._in_lockstep)
         whole = self.whole
         whole.add(step)
+        was_slow = self._slowdowns.current is not None
         whole.shared.update(self._slowdowns.add(number, step))
+        if self._slowdowns.is_between_blocks:
+            self._block_ended(was_slow)
         marks = self._marks
         if whole.seconds - marks[-1].seconds >= MARK_SECONDS:
             marks.append(whole.copy())

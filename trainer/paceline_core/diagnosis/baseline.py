@@ -10,6 +10,7 @@ SPEED_STEPS = 20  # A worker's speed is smoothed over about this many steps.
 SIZE_DECAY = 0.99  # The effect of the input size is estimated from about the last 100 steps.
 MAX_GROWTH = 2.0  # Compute grows at most with the square of the input size, as attention does.
 HEALTHY = 1.05  # A worker is healthy up to this multiple of the fastest quarter's compute time.
+LUCKY = 1.25  # One worker that is faster than all the others by less than this does not make them slow.
 BETWEEN_STEPS = 40
 
 
@@ -54,7 +55,10 @@ class StageBaseline:
 
     def usual(self, computes: Mapping[int, float]) -> float:
         """Return the median of the healthy workers' compute times. `learn` must have seen every worker."""
-        fast = lower_quartile(self._speeds[worker] for worker in computes)
+        speeds = sorted(self._speeds[worker] for worker in computes)
+        fast = lower_quartile(speeds)
+        if len(speeds) > 2 and speeds[1] < LUCKY * speeds[0]:
+            fast = max(fast, speeds[1])
         limit = max(fast, HEALTHY * fast)
         return statistics.median(seconds for worker, seconds in computes.items() if self._speeds[worker] <= limit)
 

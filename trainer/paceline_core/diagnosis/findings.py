@@ -20,6 +20,8 @@ class Cause(StrEnum):
     UNEVEN_STAGES = "uneven_stages"
     GARBAGE_COLLECTION = "garbage_collection"
     BETWEEN_STEPS = "between_steps"
+    SCRIPT = "script"
+    SETTINGS = "settings"
     COMMUNICATION = "communication"
     SERVER = "server"
     UNKNOWN = "unknown"
@@ -27,6 +29,18 @@ class Cause(StrEnum):
 
 # The causes that another machine may not have. The others come from the script, and would follow a worker.
 MACHINE_CAUSES = frozenset({Cause.COMPUTE, Cause.DATA, Cause.SEND, Cause.UNKNOWN})
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A line of code."""
+
+    file: str
+    line: int
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}, in {self.function}"
 
 
 @dataclass(frozen=True)
@@ -41,6 +55,8 @@ class Finding:
     advice: str
     stage: int | None = None  # The pipeline stage with the most work.
     since_step: int | None = None  # The step at which all workers became slower than they had been.
+    location: Location | None = None  # The innermost line of the user's code, or else of a library.
+    worst: int | None = None  # The slowest of the workers.
 
 
 def names(workers: Collection[int]) -> str:

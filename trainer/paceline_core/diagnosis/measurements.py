@@ -1,6 +1,6 @@
 """The inputs of the diagnosis: each worker's steps and facts."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 
@@ -27,6 +27,29 @@ class Work(NamedTuple):
         return self.own + self.wait
 
 
+class CpuUse(NamedTuple):
+    """The CPUs that a worker may use, and the shares of recent time in which its thread ran and waited for one."""
+
+    available: int = 1
+    processes: int = 1  # The training's workers, servers and loader processes on these CPUs.
+    threads: int = 1  # For one operator.
+    running: float = 0.0
+    waiting: float = 0.0
+
+
+class ScriptSetup(NamedTuple):
+    """How a worker's script is set up, so that advice fits it."""
+
+    is_distributed: bool = False  # By paceline.distribute().
+    shards_data: bool = False  # With paceline.shard().
+    balances_lengths: bool = False
+    collects_together: bool = False
+    loader_processes: int = 0
+    has_persistent_loader: bool = False
+    backward_passes: int = 1  # In one step.
+    exchanges: int = 1  # The backward passes of a step that end with an exchange of the gradients.
+
+
 @dataclass(frozen=True)
 class WorkerFacts:
     """A worker's node and stage, and the readings of its machine. None means that a value cannot be read."""
@@ -37,3 +60,6 @@ class WorkerFacts:
     gpu_clock: int | None = None  # MHz.
     gpu_limits: tuple[str, ...] = ()  # Why the GPU's clock is held down.
     repeats_batches: bool = False  # It computes on another worker's batches, as in tensor parallelism.
+    cpu: CpuUse = field(default_factory=CpuUse)
+    script: ScriptSetup = field(default_factory=ScriptSetup)
+    slowest_server: int | None = None

@@ -41,6 +41,11 @@ class Slowdowns:
         self._added = Counter[Cause]()  # The seconds that each cause's slowdowns have added to the run.
         self._start_again(workers=0)
 
+    @property
+    def is_between_blocks(self) -> bool:
+        """Return True if the latest step has ended a block."""
+        return not self._block
+
     def _start_again(self, workers: int) -> None:
         self.current = None
         self._workers = workers

@@ -11,16 +11,17 @@ from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.server.step_matching import MatchedStep
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, mean
-from paceline_core.attribution import Tally, outstanding, own_seconds
+from paceline_core.attribution import Tally, outstanding
+from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import Analysis
-from paceline_core.diagnosis.explanation import main_cause
 from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.samples import Samples
 from paceline_core.knobs import Knobs
 
-# The smallest differences that count.
-SLOW_SECONDS = 0.002
-STALE_UPDATES = 1.0
+STALE_UPDATES = 1.0  # The smallest difference that counts.
+AS_SLOW = 0.9  # The straggler keeps that role while it costs this share of what the worst worker does.
+SHOWN_LINES = 30
 MAKES_WAIT = "makes the others wait"
 SLOW = "slow"
 STALE = "stale"
@@ -52,6 +53,22 @@ class Diagnosis:
                     self._analysis.add(step.number, step.work)
                     time.sleep(0)  # A report may hold hundreds of steps, and updates need the GIL.
 
+    def add_samples(self, worker: int, sampled: Samples) -> None:
+        """Record a worker's sampled stacks."""
+        with self._lock:
+            self._analysis.samples[worker].add(sampled)
+
+    def code_profile(self) -> list[dict[str, Any]]:
+        """Return the lines and stacks of the whole run: of all workers, or of the slowest and then of the others."""
+        with self._lock:
+            slow = next((each for each in self._analysis.overall_findings() if each.worst is not None), None)
+            sampled = [each.whole for each in self._analysis.samples]
+        others = sorted({*range(len(sampled))} - {*(slow.workers if slow else ())})
+        views = [_view(None, [sampled[rank] for rank in samples.spread_over(others)])]
+        if slow is not None and slow.worst is not None:
+            views.insert(0, _view(slow.worst, [sampled[slow.worst]]))
+        return [view for view in views if view["stacks"]]
+
     def export(self, now: float) -> None:
         """Update the metrics with the findings for the recent steps. `now` is Unix time."""
         with self._lock:
@@ -80,16 +97,11 @@ class Diagnosis:
 
     def of_workers(self, workers: Workers, findings: Sequence[Mapping[str, Any]]) -> dict[int, tuple[list[str], Cause]]:
         """Return the verdicts and their cause for each worker that has any. `findings` comes from `to_json`."""
-        if self._waits_for_all:
-            return {w: ([MAKES_WAIT], finding["cause"]) for finding in reversed(findings) for w in finding["workers"]}
-        own = {worker: own_seconds(phases) for worker, stats in workers.items() if (phases := stats.phases())}
-        slow = outstanding(own, SLOW_SECONDS)
-        if not slow:
-            return {}
+        causes = {worker: finding["cause"] for finding in reversed(findings) for worker in finding["workers"]}
+        if self._waits_for_all or not causes:
+            return {worker: ([MAKES_WAIT], cause) for worker, cause in causes.items()}
         stale = outstanding({worker: mean(stats.contended) for worker, stats in workers.items()}, STALE_UPDATES)
-        with self._lock:
-            periods = self._analysis.recent(), self._analysis.whole
-            return {w: ([SLOW, STALE] if w in stale else [SLOW], main_cause(w, *periods)) for w in slow}
+        return {worker: ([SLOW, STALE] if worker in stale else [SLOW], cause) for worker, cause in causes.items()}
 
     def _recent_straggler(self, findings: Sequence[Finding], now: float) -> tuple[int, Finding] | None:
         named = self._worst(findings, self._straggler)
@@ -102,11 +114,29 @@ class Diagnosis:
     def _worst(self, findings: Sequence[Finding], before: int | None) -> tuple[int, Finding] | None:
         """Return the straggler and its finding. Among equally slow workers, the one named `before` stays."""
         finding = next((finding for finding in findings if finding.workers), None) if self._waits_for_all else None
-        if finding is None:
+        if finding is None or finding.worst is None:
             return None
-        if before is not None and before in finding.workers:
-            return before, finding
-        return max(finding.workers, key=self._analysis.whole.lost[finding.cause].__getitem__), finding
+        if before is not None and before != finding.worst and before in finding.workers:
+            lost = self._analysis.recent().lost.values()
+            if sum(each[before] for each in lost) >= AS_SLOW * sum(each[finding.worst] for each in lost):
+                return before, finding
+        return finding.worst, finding
+
+
+def _view(worker: int | None, sampled: Sequence[Samples]) -> dict[str, Any]:
+    """Return the mean of some workers' samples, in seconds per step."""
+    lines = samples.mean(each.per_step(each.lines) for each in sampled)
+    stacks = samples.mean(each.per_step(each.stacks) for each in sampled)
+    bounded = Samples(stacks=stacks).plus(Samples(), samples.MAX_ENTRIES).stacks
+    return {
+        "worker": worker,
+        "step_seconds": sum(lines.values()),
+        "lines": [
+            {"location": line.location and asdict(line.location), "call": line.call, "part": line.part, "seconds": own}
+            for line, own in samples.by_location(lines)[:SHOWN_LINES]
+        ],
+        "stacks": [{"frames": stack, "seconds": seconds} for stack, seconds in bounded.items()],
+    }
 
 
 def _verdict(named: tuple[int, Finding] | None, lags: Tally) -> dict[str, Any] | None:

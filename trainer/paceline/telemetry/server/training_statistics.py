@@ -61,7 +61,7 @@ class TrainingStatistics:
         if not self._knobs.waits_for_all:
             local = self._knobs.local
             self._matching = AverageMatching(spec.world_size, roster, 1 if local is None else local.steps)
-        self._diagnosis = Diagnosis(spec.world_size, self._knobs, instruments)
+        self.diagnosis = Diagnosis(spec.world_size, self._knobs, instruments)
         self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._same_loss = SameLoss(spec.world_size)
@@ -160,9 +160,9 @@ class TrainingStatistics:
                 self._steps_arrived(worker, matched)
             is_export_due = self._export_due
             self._export_due = False
-        self._diagnosis.add(worker, facts, matched)
+        self.diagnosis.add(worker, facts, matched)
         if is_export_due:
-            self._diagnosis.export(time.time())
+            self.diagnosis.export(time.time())
         self._history.report(worker, rows, reported)
 
     def gathered(self) -> None:
@@ -191,8 +191,8 @@ class TrainingStatistics:
             with self._lock:
                 copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
         workers = {entry["worker"]: stats for entry, stats in copies}
-        diagnosis = self._diagnosis.to_json(recent_lags, all_lags, time.time())
-        verdicts = self._diagnosis.of_workers(workers, diagnosis["findings"])
+        diagnosis = self.diagnosis.to_json(recent_lags, all_lags, time.time())
+        verdicts = self.diagnosis.of_workers(workers, diagnosis["findings"])
         entries = []
         for entry, stats in copies:
             names, cause = verdicts.get(entry["worker"], ([], None))

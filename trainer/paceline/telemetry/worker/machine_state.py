@@ -1,20 +1,25 @@
-"""Read what the machine itself says about a worker's speed: CPU throttling, and the GPU's clock."""
+"""Read what the machine itself says about a worker's speed: waits for a CPU, throttling, and the GPU's clock."""
 
+import statistics
+import threading
 import time
 from collections import deque
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from paceline._torch import device as devices
+from paceline.telemetry import cgroups
 from paceline.telemetry.reported_step import ReportedWorker
+from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup
 
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
-THROTTLING_SECONDS = 20.0  # The throttled share covers about this long.
+THROTTLING_SECONDS = 20.0  # The shares of throttling and of waiting for a CPU cover about this long.
+SERVER_STEPS = 50  # The slowest server is the one that was slowest in most of these steps.
 # NVML's reasons for a lower clock that point to the machine, by the name of their bit.
 GPU_LIMITS = {
     "nvmlClocksEventReasonSwPowerCap": "its power limit",
@@ -28,11 +33,17 @@ GPU_LIMITS = {
 class MachineState:
     """The reader for one worker. The training thread sets its role, and the control client's thread calls `read`."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, workers: int = 1, servers: int = 0) -> None:
+        self._workers = workers  # These and the servers share this worker's CPUs.
+        self._servers = servers
+        self._thread: tuple[int, int] | None = None  # The training thread's ID, and its threads for an operator.
+        self._scheduled = deque[tuple[float, float, float]]()  # When, and its seconds on a CPU and waiting for one.
+        self.script = ScriptSetup()
+        self.slowest_servers = deque[int](maxlen=SERVER_STEPS)
         self._node = node
         self._stage = 0
         self.repeats_batches = False
-        self._periods = deque[tuple[float, int, int]]()  # When, all scheduling periods, and the throttled ones.
+        self._periods = deque[tuple[float, float, float]]()  # When, all scheduling periods, and the throttled ones.
 
     def set_stage(self, stage: int) -> None:
         """Record the worker's position in a pipeline."""
@@ -42,21 +53,54 @@ class MachineState:
         """Record that this worker computes on another one's batches, as in tensor parallelism."""
         self.repeats_batches = True
 
-    def read(self, device: torch.device) -> ReportedWorker:
+    def set_up(self, **settings: Any) -> None:
+        """Record fields of the script's `ScriptSetup`."""
+        self.script = self.script._replace(**settings)
+
+    def step_ended(self, _: int) -> None:
+        """Record which thread trains."""
+        if self._thread is None:
+            self._thread = threading.get_native_id(), torch.get_num_threads()
+
+    def read(self, device: torch.device, script: ScriptSetup) -> ReportedWorker:
         """Return the current state. A value that this machine does not offer is left out."""
         clock, limits = gpu_state(device)
-        return ReportedWorker(self._node, self._stage, self._throttled(), clock, limits, self.repeats_batches)
+        server = statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None
+        more = self.repeats_batches, self._cpu_use(device, script.loader_processes), script, server
+        return ReportedWorker(self._node, self._stage, self._throttled(), clock, limits, *more)
+
+    def _cpu_use(self, device: torch.device, loaders: int) -> CpuUse:
+        """Read from the kernel how long the training thread has run, and how long it has waited for a CPU."""
+        if self._thread is None or devices.has_streams(device):  # A device keeps working while the host waits.
+            return CpuUse()
+        thread, threads = self._thread
+        try:
+            running, waiting, _ = map(int, Path(f"/proc/self/task/{thread}/schedstat").read_text().split())
+        except (OSError, ValueError):
+            return CpuUse()
+        seconds, ran, waited = _growth(self._scheduled, running / 1e9, waiting / 1e9)
+        processes = self._workers * (1 + loaders) + self._servers
+        return CpuUse(self._cpus, processes, threads, ran / seconds, waited / seconds) if seconds else CpuUse()
+
+    @cached_property
+    def _cpus(self) -> int:
+        return cgroups.cpus()
 
     def _throttled(self) -> float | None:
         counts = cpu_periods(CGROUPS, OWN_CGROUPS)
         if counts is None:
             return None
-        now = time.monotonic()
-        self._periods.append((now, *counts))
-        while len(self._periods) > 2 and self._periods[1][0] < now - THROTTLING_SECONDS:
-            self._periods.popleft()
-        _, periods, throttled = self._periods[0]
-        return min(1.0, max(0.0, (counts[1] - throttled) / (counts[0] - periods))) if counts[0] > periods else None
+        _, periods, throttled = _growth(self._periods, *counts)
+        return min(1.0, max(0.0, throttled / periods)) if periods > 0 else None
+
+
+def _growth(history: deque[tuple[float, float, float]], first: float, second: float) -> list[float]:
+    """Add a reading of two counters, and return the length of the recent period and their growth in it."""
+    now = time.monotonic()
+    history.append((now, first, second))
+    while len(history) > 2 and history[1][0] < now - THROTTLING_SECONDS:
+        history.popleft()
+    return [new - old for new, old in zip(history[-1], history[0], strict=True)]
 
 
 def cpu_periods(root: Path, own_cgroups: Path) -> tuple[int, int] | None:

@@ -5,6 +5,7 @@ import time
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from paceline.telemetry.reported_step import BETWEEN
@@ -89,6 +90,14 @@ class Step(NamedTuple):
             for index, ((phase, start), end) in enumerate(zip(self.marks, ends, strict=True))
         ]
 
+    def backward_passes(self) -> list[float]:
+        """Return, for each backward pass, the seconds of the wait that follows it."""
+        return [
+            end - start if phase == "wait" else 0.0
+            for (before, _, _), (phase, start, end) in pairwise(self.intervals())
+            if before == "backward" != phase
+        ]
+
     def as_run(self) -> "Step":
         """Return the step with the times at which the device ran it. The device must have finished it."""
         if self.device is None:
@@ -114,6 +123,7 @@ class PhaseClock:
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
         self.last_forward: float | None = None  # When a model was last called with gradients enabled.
         self._last_evaluation = 0.0
+        self.reduces_in_backward = False  # As FSDP does, which also waits there for weights.
         # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
         self.waited = 0.0
         self._timeline: DeviceTimeline | None = None
@@ -196,6 +206,7 @@ class PhaseClock:
         """End a backward pass that has reduced its gradients as it went. Its waits count as gradient latency."""
         self.last_gradient = time.perf_counter() - self.waited
         self.stamp_gradients(before=self.waited)
+        self.reduces_in_backward = True
         self._reduced_in = len(self._marks) - 1
         self.enter("other")
 

@@ -109,7 +109,10 @@ class Observer:
         tensor = output if isinstance(output, torch.Tensor) else next(_tensors(output), None)
         if tensor is None or not tensor.requires_grad:
             self.clock.enter("other")
-        elif tensor.grad_fn is not None:
+            return
+        if self.clock.is_on_device:  # The script's next lines cost nothing until the device has got here.
+            self.clock.enter("forward")
+        if tensor.grad_fn is not None:
             tensor.grad_fn.register_prehook(backward)  # This is cheaper than a hook on the tensor.
         else:
             tensor.register_hook(backward)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from paceline.telemetry.reported_samples import ReportedSamples
 from paceline.telemetry.reported_step import ReportedStep, ReportedWorker
 from paceline.telemetry.worker.reported_values import ReportedValues
 from paceline.telemetry.worker.step_metrics import StepMetrics, StepRow
@@ -13,6 +14,7 @@ from paceline.transport.messages import Number
 from paceline_core.spec import Level
 
 PERIOD_SECONDS = {Level.DETAILED: 0.5, Level.STANDARD: 2.0, Level.AGGREGATED: 5.0}
+SAMPLES_PERIODS = 3  # Stacks repeat, so sending them less often saves work.
 MORE_STEPS = (
     "the resumed script makes more than the %d steps that were passed to paceline.distribute(); if it counts its own "
     "steps, start the count at paceline.completed_steps()"
@@ -41,6 +43,7 @@ class Reporter:
         self._loss: Any = None  # A loss that was reported before its step ended.
         self._knows_loss = False  # The script reports its loss.
         self._has_resumed = False
+        self._samples_due = 0.0
 
     def resumed(self) -> None:
         """Record that this process continues from an earlier step."""
@@ -90,6 +93,13 @@ class Reporter:
             values = self._values
             self._values = {}
         return self._step_metrics.steps(rows), self._step_metrics.reported(values)
+
+    def take_samples(self, everything: bool) -> ReportedSamples | None:
+        """Return the sampled stacks of the steps that were taken, if they are due."""
+        if not everything and time.monotonic() < self._samples_due:
+            return None
+        self._samples_due = time.monotonic() + SAMPLES_PERIODS * self.period
+        return self._step_metrics.take_samples()
 
     def _awaits_loss(self) -> bool:
         """Return True if the last step may still get its loss. Others are sent promptly, in case of a kill."""

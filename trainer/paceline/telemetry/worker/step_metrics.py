@@ -12,14 +12,19 @@ import torch
 from paceline._torch import device as devices
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
+from paceline.telemetry.reported_samples import ReportedSamples
 from paceline.telemetry.reported_step import BETWEEN, ReportedStep
 from paceline.telemetry.worker import collector_pauses
 from paceline.telemetry.worker.collector_pauses import Pause
 from paceline.telemetry.worker.input_checksums import StepInputs
 from paceline.telemetry.worker.phase_clock import Step
+from paceline.telemetry.worker.sample_totals import SampleTotals
+from paceline.telemetry.worker.stack_sampler import StackSampler
 from paceline.transport.messages import Number
 from paceline_core.diagnosis.analysis import WARM_UP_STEPS
 from paceline_core.metric_series import Metric
+
+LATEST_STEPS = 5
 
 
 class LastStep(NamedTuple):
@@ -52,6 +57,7 @@ class StepRow:
     size: int = 0  # The elements of the model's input tensors.
     server: float = 0.0  # Seconds that the latest update took on the slowest server.
     ran: Callable[[Step], None] | None = None  # Receives a step of a device, once its true times are known.
+    queued: Step = field(init=False)  # With the times of the host.
     ended: float = field(init=False)  # Unix time.
     phases: dict[str, float] = field(init=False)  # Seconds.
 
@@ -62,6 +68,7 @@ class StepRow:
 
     def settle(self) -> bool:
         """Compute the phases. Return False if the device has not finished the step."""
+        self.queued = self.step
         if (marks := self.step.device) is not None:
             if not marks.is_finished():
                 return False
@@ -82,7 +89,15 @@ class StepRow:
 class StepMetrics:
     """The recorder of a worker's step metrics."""
 
-    def __init__(self, instruments: Instruments, device: torch.device, gradient_bytes: int) -> None:
+    def __init__(
+        self,
+        instruments: Instruments,
+        device: torch.device,
+        gradient_bytes: int,
+        sampling: tuple[StackSampler, SampleTotals] | None = None,
+    ) -> None:
+        self._sampling = sampling
+        self.latest: Sequence[StepRow] = ()  # The steps of the latest report that had any.
         self._metrics = instruments
         self._device = device
         self._gradient_bytes = gradient_bytes
@@ -94,10 +109,21 @@ class StepMetrics:
         """Record settled steps, and return their report rows."""
         if rows:
             self._count(rows)
+            self.latest = rows[-LATEST_STEPS:]
         pauses = self._pauses.recent()
         warm_up = WARM_UP_STEPS - self._reported
         self._reported += len(rows)
+        if self._sampling is not None:
+            sampler, totals = self._sampling
+            for index, row in enumerate(rows):
+                samples = sampler.take(row.queued.end)
+                if index >= warm_up:
+                    totals.add(row.queued, row.step, samples, pauses)
         return [_report_row(row, pauses, is_warm_up=index < warm_up) for index, row in enumerate(rows)]
+
+    def take_samples(self) -> ReportedSamples | None:
+        """Return the sampled stacks of the steps since the last call."""
+        return None if self._sampling is None else ReportedSamples.of(self._sampling[1].take())
 
     def _count(self, rows: Sequence[StepRow]) -> None:
         instruments = self._metrics

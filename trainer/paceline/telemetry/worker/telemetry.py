@@ -17,10 +17,15 @@ from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.machine_state import MachineState
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.reporter import Reporter
+from paceline.telemetry.worker.sample_totals import SampleTotals
+from paceline.telemetry.worker.stack_sampler import StackSampler
 from paceline.telemetry.worker.step_load import StepLoad
 from paceline.telemetry.worker.step_metrics import StepMetrics
 from paceline_core import metric_series
+from paceline_core.diagnosis import samples
 from paceline_core.launch import Launch
+
+EXCHANGE_SECONDS = 0.001  # Under no_sync, DDP ends a backward pass faster than this.
 
 
 @dataclass(frozen=True)
@@ -33,28 +38,53 @@ class WorkerTelemetry:
     trace: ProcessTrace
     load: StepLoad
     machine: MachineState
+    sampler: StackSampler
+    sample_limit: int
     after_step: Sequence[Callable[[int], None]] = ()  # The training thread calls these with each step's number.
 
     @classmethod
-    def of(cls, launch: Launch, after_step: Sequence[Callable[[int], None]] = ()) -> "WorkerTelemetry":
+    def of(
+        cls, launch: Launch, after_step: Sequence[Callable[[int], None]] = (), samples_stacks: bool = False
+    ) -> "WorkerTelemetry":
         """Create the instruments for the worker that `launch` describes."""
+        clock = PhaseClock()
+        has_local_servers = launch.servers[0].startswith("127.0.0.1:") and not launch.spec.ring
+        machine = MachineState(launch.node, launch.workers_per_node, len(launch.servers) if has_local_servers else 0)
+        machine.set_up(collects_together=bool(launch.spec.workers.collect_garbage_every_steps))
+        sampler = StackSampler(clock)
+        if samples_stacks:
+            sampler.loaders.watch()
         return cls(
             metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
-            PhaseClock(),
+            clock,
             InjectedDelay(launch.slowdown),
             ProcessTrace(launch.name, time.perf_counter()),
             StepLoad(),
-            MachineState(launch.node),
-            after_step=after_step,
+            machine,
+            sampler,
+            samples.limit_for(launch.world_size),
+            after_step=(*after_step, machine.step_ended, *([sampler.step_ended] if samples_stacks else [])),
         )
 
     def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
         """Create the queue for the steps of a model on `device`."""
-        step_metrics = StepMetrics(self.metrics, device, gradient_bytes)
-        return Reporter(step_metrics, self.metrics.level, total_steps, partial(self._read_machine, device))
+        step_metrics = StepMetrics(
+            self.metrics, device, gradient_bytes, (self.sampler, SampleTotals(self.sample_limit))
+        )
+        return Reporter(
+            step_metrics, self.metrics.level, total_steps, partial(self._read_machine, device, step_metrics)
+        )
 
-    def _read_machine(self, device: torch.device) -> ReportedWorker:
-        state = self.machine.read(device)
+    def _read_machine(self, device: torch.device, step_metrics: StepMetrics) -> ReportedWorker:
+        passes = [row.step.backward_passes() for row in step_metrics.latest]
+        exchanges = min((sum(wait >= EXCHANGE_SECONDS for wait in waits) for waits in passes), default=1)
+        script = self.machine.script._replace(
+            loader_processes=self.sampler.loaders.processes,
+            has_persistent_loader=self.sampler.loaders.is_persistent,
+            backward_passes=max(map(len, passes), default=1),
+            exchanges=1 if self.clock.reduces_in_backward else exchanges,
+        )
+        state = self.machine.read(device, script)
         if state.throttled is not None:
             self.metrics.set(metrics.THROTTLED, state.throttled)
         return state

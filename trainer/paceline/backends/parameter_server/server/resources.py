@@ -3,13 +3,14 @@
 import logging
 import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
 import torch
 
 from paceline._torch import device as devices
+from paceline.telemetry import cgroups
 from paceline_core.launch import PREFIX
 
 CPU = torch.device("cpu")
@@ -43,39 +44,15 @@ def threads(environment: Mapping[str, str], root: Path = ROOT) -> int:
     """Return OMP_NUM_THREADS if it is set, and otherwise the CPUs that the affinity and the cgroup's limit allow."""
     if (wanted := environment.get("OMP_NUM_THREADS")) is not None:
         return max(1, int(wanted)) if wanted.isdecimal() else 1
-    cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    quotas = [
-        *_cgroup_values(root, "", "cpu.max"),
-        *_cgroup_values(root, "cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us"),
-    ]
-    return max(1, min([cpus, *(quota // period for quota, period in quotas)]))
+    return cgroups.cpus(root)
 
 
 def memory_limit(root: Path = ROOT) -> float:
     """Return the cgroup's memory limit in bytes, or infinity."""
-    limits = [*_cgroup_values(root, "", "memory.max"), *_cgroup_values(root, "memory", "memory.limit_in_bytes")]
+    limits = [*cgroups.values(root, "", "memory.max"), *cgroups.values(root, "memory", "memory.limit_in_bytes")]
     return min((limit for (limit,) in limits), default=math.inf)
 
 
 def machine_memory() -> int:
     """Return the machine's physical memory in bytes."""
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-
-
-def _cgroup_values(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
-    """Yield the numbers in these files for this process's cgroup and each ancestor that sets a limit.
-
-    `controller` is empty for cgroup v2.
-    """
-    try:
-        entries = [line.split(":", 2) for line in (root / "proc/self/cgroup").read_text().splitlines()]
-    except OSError:
-        return
-    for own in (Path(path.lstrip("/")) for _, controllers, path in entries if controller in controllers.split(",")):
-        for folder in (own, *own.parents):
-            try:
-                text = " ".join((root / "sys/fs/cgroup" / controller / folder / name).read_text() for name in names)
-            except OSError:
-                continue  # A container sees its own cgroup at the top.
-            if all(word.isdecimal() for word in text.split()):  # No limit is `max` or -1.
-                yield [int(word) for word in text.split()]

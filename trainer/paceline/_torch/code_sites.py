@@ -1,0 +1,160 @@
+"""Read a thread's stack cheaply, and say of each frame whose code it is, what it calls and which loops it is in."""
+
+import dis
+import gc
+import os
+import sys
+import sysconfig
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import lru_cache
+from pathlib import Path
+from types import BuiltinFunctionType, CodeType, FrameType, ModuleType
+
+import torch
+
+MAX_FRAMES = 500  # The innermost ones.
+MAX_SITES = 20_000
+PACKAGE = f"{Path(__file__).parents[1]}/"
+STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+ROOTS = ("LOAD_GLOBAL", "LOAD_NAME")
+ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD")
+Loop = tuple[int, int]  # The id of the code, and the loop's first offset.
+
+
+class Owner(Enum):
+    """The author of a frame's code."""
+
+    USER = auto()
+    TORCH = auto()
+    PACELINE = auto()
+    LIBRARY = auto()
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Site:
+    """One instruction. `file` is relative to the working directory or to the folder of packages, if it is in one."""
+
+    owner: Owner
+    module: str
+    file: str
+    line: int
+    function: str
+    callee: str = ""  # The name of the function that it calls, unless that seems to be an operator of torch.
+    uses_torch: bool = False
+    loops: tuple[Loop, ...] = ()  # Outermost first. Only the user's are known.
+
+
+class StackReader:
+    """A reader of one thread's stack, for use by one other thread."""
+
+    def __init__(self, thread: int) -> None:
+        self._thread = thread
+        self._sites: dict[tuple[int, int], tuple[Site, CodeType]] = {}  # The code is kept, so that its id stays unique.
+        self._folder = os.getcwd() + os.sep
+        main = getattr(sys.modules.get("__main__"), "__package__", None)
+        self._main_package = f"{main}." if main else None  # An installed program is the user's too.
+
+    def read(self) -> tuple[Site, ...]:
+        """Return the stack, outermost first. It is empty if the thread has ended."""
+        sites: list[Site] = []
+        for frame, offset in _frames(self._thread):
+            key = id(frame.f_code), offset
+            if (known := self._sites.get(key)) is None:
+                if len(self._sites) >= MAX_SITES:
+                    self._sites.clear()
+                known = self._sites[key] = self._site(frame, offset, is_innermost=not sites), frame.f_code
+            sites.append(known[0])
+        return tuple(reversed(sites))
+
+    def _site(self, frame: FrameType, offset: int, is_innermost: bool) -> Site:
+        code = frame.f_code
+        module = str(frame.f_globals.get("__name__", ""))
+        owner = self._owner(code.co_filename, module)
+        file = code.co_filename.rpartition("-packages/")[2].removeprefix(STANDARD_LIBRARY[0]).removeprefix(self._folder)
+        line = next((line for start, end, line in code.co_lines() if start <= offset < end), None)
+        # A comprehension or lambda gets the name of the function around it.
+        function = ".".join(name for name in code.co_qualname.split(".") if not name.startswith("<")) or "<module>"
+        is_decoded = owner is Owner.USER or (is_innermost and owner is Owner.LIBRARY)
+        callee = _callee(frame, offset) if is_decoded else ""
+        loops = _loops(code, offset) if owner is Owner.USER else ()
+        return Site(
+            owner, module, file, line or code.co_firstlineno, function, callee, "torch" in frame.f_globals, loops
+        )
+
+    def _owner(self, path: str, module: str) -> Owner:
+        package = module.partition(".")[0]
+        if package == "torch" or path.startswith("<eval_with_key>"):  # This includes the code that it generates.
+            return Owner.TORCH
+        if module.startswith("paceline.examples") or module == "__main__":
+            return Owner.USER
+        if path.startswith(PACKAGE) or package == "paceline_core":
+            return Owner.PACELINE
+        if self._main_package and module.startswith(self._main_package):
+            return Owner.USER
+        return Owner.LIBRARY if "-packages/" in path or path.startswith((*STANDARD_LIBRARY, "<")) else Owner.USER
+
+
+def forking_loader() -> object | None:
+    """Return the DataLoader that is starting its processes in this thread, if there is one."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_qualname.endswith("MultiProcessingDataLoaderIter.__init__"):
+            loader: object = frame.f_locals.get("loader")
+            return loader
+        frame = frame.f_back
+    return None
+
+
+def _frames(thread: int) -> list[tuple[FrameType, int]]:
+    """Return a thread's frames with their current offsets, innermost first."""
+    # Python 3.11 can deadlock if it collects garbage while it creates these frame objects (CPython issue 106883).
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()
+    try:
+        frames: list[tuple[FrameType, int]] = []
+        frame = sys._current_frames().get(thread)
+        while frame is not None and len(frames) < MAX_FRAMES:
+            frames.append((frame, frame.f_lasti))
+            frame = frame.f_back
+        return frames
+    finally:
+        if pauses_collector:
+            gc.enable()
+
+
+@lru_cache(maxsize=64)
+def _instructions(code: CodeType) -> list[dis.Instruction]:
+    return list(dis.get_instructions(code))
+
+
+def _loops(code: CodeType, offset: int) -> tuple[Loop, ...]:
+    jumps = (each for each in _instructions(code) if "JUMP_BACKWARD" in each.opname)
+    return tuple(sorted({(id(code), each.argval) for each in jumps if each.argval <= offset <= each.offset}))
+
+
+def _callee(frame: FrameType, offset: int) -> str:
+    """Name what an instruction calls, such as `time.sleep`. A native function has no frame that would tell.
+
+    The instructions that load the function start at the same place in the source as the call.
+    """
+    instructions = [each for each in _instructions(frame.f_code) if each.offset <= offset]
+    if not instructions or "CALL" not in (call := instructions[-1]).opname:
+        return ""
+    chain = [each for each in instructions if _start(each) == _start(call) and each.opname in ROOTS + ATTRIBUTES]
+    if not chain:
+        return ""
+    names = [str(each.argval) for each in chain]
+    root = frame.f_globals.get(names[0], frame.f_builtins.get(names[0])) if chain[0].opname in ROOTS else None
+    if type(root) is ModuleType:
+        name = ".".join([root.__name__, *names[1:]])
+    elif type(root) in (BuiltinFunctionType, type) and len(names) == 1:
+        name = f"{root.__module__ or 'torch'}.{names[0]}".removeprefix("builtins.")
+    else:
+        name = "" if hasattr(torch.Tensor, names[-1]) or chain[-1].opname in ROOTS else names[-1]
+    return "" if name.startswith("torch.") else name
+
+
+def _start(instruction: dis.Instruction) -> object:
+    return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)

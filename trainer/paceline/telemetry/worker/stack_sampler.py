@@ -1,0 +1,105 @@
+"""Sample the training thread's stack from a thread, at random times."""
+
+import logging
+import random
+import resource
+import sys
+import threading
+import time
+from bisect import bisect_right
+from typing import NamedTuple
+
+from paceline._torch.code_sites import Site, StackReader
+from paceline.telemetry.worker.loader_samples import LoaderSamples
+from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.stack_rules import awaits_loader
+
+MEAN_SECONDS = 0.025
+MAX_SAMPLES = 4096  # That wait for the end of their step, which may include hours of evaluation.
+log = logging.getLogger("paceline")
+
+
+class Sample(NamedTuple):
+    """One stack, which stands for `seconds`."""
+
+    due: float  # When the sampler wanted it (time.perf_counter).
+    taken: float
+    seconds: float
+    stack: tuple[Site, ...]
+    phase: str
+    ran_python: bool = False  # The interpreter was busy, and not inside an operator or a blocking call.
+    has_evaluated: bool = False  # The trained model's latest call was without gradients.
+    is_loader_new: bool = False  # A loader's processes have started, and no step has used their batches yet.
+
+
+class StackSampler:
+    """The sampler of one worker. The `sampler` thread adds samples, and the control client's thread takes them."""
+
+    def __init__(self, clock: PhaseClock) -> None:
+        self._clock = clock
+        self.loaders = LoaderSamples()
+        self._samples: list[Sample] = []
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._is_stopped = False
+        self._trained_at = 0.0
+
+    def step_ended(self, _: int) -> None:
+        """Start sampling the calling thread after its first step."""
+        self._trained_at = self._clock.since
+        if self._thread is None:
+            self._thread = threading.Thread(
+                target=self._run, args=(threading.get_ident(),), name="sampler", daemon=True
+            )
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Take no more samples."""
+        self._is_stopped = True
+
+    def take(self, until: float) -> list[Sample]:
+        """Remove and return the samples up to this time."""
+        with self._lock:
+            count = bisect_right(self._samples, until, key=lambda sample: sample.taken)
+            taken = self._samples[:count]
+            del self._samples[:count]
+        return taken
+
+    def _run(self, thread: int) -> None:
+        try:
+            reader = StackReader(thread)
+            intervals = random.Random()  # The global generator is the script's.
+            while not self._is_stopped:
+                self._sample(reader, intervals.expovariate(1 / MEAN_SECONDS))
+        except Exception as error:
+            log.warning("stacks are no longer sampled, so findings will name no lines: %r", error)
+
+    def _sample(self, reader: StackReader, pause: float) -> None:
+        """Wait, and take one sample. Its weight includes the time for which a native call has kept the GIL."""
+        switches = _switches()
+        due = time.perf_counter() + pause
+        time.sleep(pause)
+        taken = time.perf_counter()
+        # Sleeping gives up the CPU once, and waiting for the GIL does so again.
+        ran_python = _switches() > switches + 1 if switches else taken - due > sys.getswitchinterval()
+        clock = self._clock
+        phase = clock.phase
+        stack = reader.read()
+        if phase == "data":
+            stack += self.loaders.stack() if awaits_loader(stack) else ()
+        is_loader_new = self.loaders.started_at > max(self._trained_at, clock.last_forward or 0.0)
+        has_evaluated = clock.has_only_evaluated(self._trained_at)
+        sample = Sample(due, taken, MEAN_SECONDS + taken - due, stack, phase, ran_python, has_evaluated, is_loader_new)
+        with self._lock:
+            self._samples.append(sample)
+            if len(self._samples) == MAX_SAMPLES:
+                self._samples = list(map(_either, self._samples[::2], self._samples[1::2]))
+
+
+def _either(first: Sample, second: Sample) -> Sample:
+    return first._replace(seconds=first.seconds + second.seconds)
+
+
+def _switches() -> int:
+    """Return how often this thread has given up its CPU, or 0 if the system does not count that."""
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
