@@ -1,6 +1,6 @@
 """The accelerator, whichever it is: streams, events, pinned memory, and reading results without waiting."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -80,6 +80,13 @@ def flat_host_buffers(tensors: Mapping[int, torch.Tensor]) -> dict[int, torch.Te
     return buffers
 
 
+def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Return a CPU tensor on a device, without waiting for the work that is queued there."""
+    if not has_streams(device):
+        return tensor.to(device)
+    return host_buffer(tensor.shape, tensor.dtype, device).copy_(tensor).to(device, non_blocking=True)
+
+
 def collective_backend(device: torch.device) -> str:
     """Return the torch.distributed backend that is made for the device, such as `nccl`, or else `gloo`."""
     return dist.get_default_backend_for_device(device) if has_streams(device) else GLOO
@@ -136,3 +143,23 @@ class Readback:
 
     def __float__(self) -> float:
         return float(self.wait())
+
+
+class Readbacks:
+    """A series of copies to the host. Reading one waits for the newest, so that the others need no further wait."""
+
+    _newest: Readback
+
+    def start(self, tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+        """Start copying a tensor, and return a function that returns the copy."""
+        readback = Readback(tensor)
+        if tensor.is_cpu:
+            return readback.wait
+        self._newest = readback
+
+        def read() -> torch.Tensor:
+            if not readback.is_ready():
+                self._newest.wait()
+            return readback.wait()
+
+        return read

@@ -45,6 +45,38 @@ for change in (nothing, clips, clamps):
         copies = torch.sim.copied["to host"] / weights
         print("counted", json.dumps([change.__name__, max(counts[2:], key=len), copies]))
 """
+TABLES = """
+ROWS, WIDTH = 5, 64
+
+def train_tables(device, ids_device):
+    torch.manual_seed(0)
+    tables = [nn.EmbeddingBag(ROWS, WIDTH, mode=mode, padding_idx=1, sparse=True) for mode in ("mean", "sum", "sum")]
+    tables += [nn.Embedding(ROWS, WIDTH, padding_idx=padding, sparse=True) for padding in (None, 1)]
+    model = nn.ModuleList([*tables, nn.Linear(1, 1)]).to(device)
+    mean, weighted, unused, plain, padded, dense = model
+    optimizer = torch.optim.SGD(model.parameters(), lr=10.0)
+    if device == "sim": paceline.distribute(model, optimizer)
+    for step in range(3):
+        ids, offsets = torch.randint(ROWS, (200,)).to(ids_device), torch.tensor([0, 7, 7, 90]).to(ids_device)
+        features = torch.rand(200, 1).to(device) / 10
+        torch.sim.syncs.clear()
+        torch.sim.copied.clear()
+        optimizer.zero_grad()
+        torch.sim.work(0.02)
+        found = [mean(ids.view(4, -1)), weighted(ids, offsets, dense(features).view(-1) / 10)]
+        found += [unused(torch.ones_like(ids), offsets), plain(ids), padded(ids)]
+        loss = torch.cat(found).square().mean()
+        torch.sim.work(0.02)
+        loss.backward()
+        optimizer.step()
+    syncs = [sync.place for sync in torch.sim.syncs if sync.in_training_thread]
+    assert len(syncs) <= (1 if ids.is_cpu else 2), syncs
+    assert torch.sim.copied["to host"] <= len(tables) * (ROWS * WIDTH * 4 + (0 if ids.is_cpu else ids.nbytes))
+    return {name: tensor.cpu() for name, tensor in model.state_dict().items()}
+
+for ids_device in ("cpu", "sim"):
+    torch.testing.assert_close(train_tables("sim", ids_device), train_tables("cpu", "cpu"), rtol=1e-4, atol=1e-5)
+"""
 WRITES = """
 import torch, paceline
 
@@ -75,7 +107,7 @@ for change in (nothing, replaces, clamps, flips_two_signs, accumulates, overflow
 
 
 def test_step_syncs_accelerator_at_most_twice(run: Run) -> None:
-    outcome = run(BUDGET, workers=1, gradients={"bucketMib": 0.004})
+    outcome = run(BUDGET + TABLES, workers=1, gradients={"bucketMib": 0.004})
     assert outcome.code == 0, outcome.output
     rows = [json.loads(row) for row in re.findall(r"counted (.*)", outcome.output)]
     assert len(rows) == 6

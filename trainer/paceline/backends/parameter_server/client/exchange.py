@@ -180,10 +180,12 @@ class Exchange:
         read_changed = self._start_comparison(changed)
         read_untrained = self.untrained.start_comparison()
         read_scaling = start_scaling(self.group.optimizer)
-        checks = self.launch.spec.gradients.on_non_finite.checks_gradients
-        rows = self.tables.gradients(self.group.optimizer, checks) if self.tables else None
+        if self.tables:
+            self.tables.begin_step(self.group.optimizer)
         changed_rows = self.tables.changes() if self.tables else {}
         absent, not_finite, late = self.gradients.finish(was_unscaled(self.group.optimizer))
+        checks = self.launch.spec.gradients.on_non_finite.checks_gradients
+        rows = self.tables.gradients(checks) if self.tables else None
         if rows and not_finite is None and rows.not_finite is not None:
             not_finite = len(self.parameters) + rows.not_finite
         scaled = read_scaling()

@@ -9,6 +9,7 @@ from typing import Protocol
 import numpy
 import torch
 
+from paceline._torch.device import upload
 from paceline.backends.parameter_server import row_codec
 from paceline.backends.parameter_server.row_codec import RowPush, Rows
 from paceline.model import row_updates, table_layout
@@ -65,7 +66,7 @@ class Pull:
     def on(self, bank: int, device: torch.device) -> torch.Tensor:
         """Return a bank's rows on a device. Call this after `wait`."""
         if (bank, device) not in self._on_device:
-            self._on_device[bank, device] = self.rows[bank].to(device)
+            self._on_device[bank, device] = upload(self.rows[bank], device)
         return self._on_device[bank, device]
 
 

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 import numpy
 import torch
 
-from paceline._torch.device import Readback
+from paceline._torch.device import Readbacks
 from paceline._torch.remote_tensors import RemoteWeight, refuse_dense_gradient, sparse_parts
 from paceline._torch.tensors import versions
 from paceline.backends.parameter_server.client import lookups
@@ -54,8 +54,10 @@ OPTIONS = (
 class TableOwner(Protocol):
     """The tables of one optimizer."""
 
-    def defer(self, lookup: Lookup) -> None:
-        """Add a lookup to the next pull."""
+    readbacks: Readbacks
+
+    def defer(self, lookup: Lookup, count: int) -> None:
+        """Add a lookup of `count` ids to the next pull."""
 
     def fetch(self) -> None:
         """Complete all deferred lookups."""
@@ -98,7 +100,7 @@ class Table:
         refuse_dense_gradient(self.weight, USED_WHOLE.format(name=name))
         self.initial = None if self.seeded else swapped.detach().cpu()  # Until the worker has joined.
         self._gradient: torch.Tensor | None = None  # What the script has seen or assigned.
-        self._new_gradients: list[tuple[Ids, Readback]] = []
+        self._new_gradients: list[tuple[Ids, Callable[[], torch.Tensor]]] = []
         self._held: torch.Tensor | None = None
         self._is_written = False
         self._views: list[tuple[torch.Tensor, list[int]]] = []  # Of the held rows, each with its first version.
@@ -106,26 +108,33 @@ class Table:
         self._slice: tuple[torch.Tensor, list[int], Any] | None = None
         self._has_warned = False
 
+    def start_reading(self, ids: torch.Tensor) -> Callable[[], Ids]:
+        """Return a function that returns a flat copy of the ids. Only that function waits for a device."""
+        return lookups.start_reading_ids(self.name, ids, self.rows, self._owner.readbacks)
+
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
         """Look up rows."""
         check_options(self.name, options)
-        flat = lookups.host_ids(self.name, ids, self.rows)
-        return self._look_up(flat, ids, weight, shape=(*ids.shape, self._width), padding=self._padding(options))
+        read_ids = self.start_reading(ids)
+        return self._look_up(read_ids, ids, weight, shape=(*ids.shape, self._width), padding=self._padding(options))
 
     def embedding_bag(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
         """Look up bags of rows."""
         check_options(self.name, options)
-        flat = lookups.host_ids(self.name, ids, self.rows)
-        lengths = lookups.bag_lengths(self.name, ids, options["offsets"], options["include_last_offset"])
+        read_ids = self.start_reading(ids)
+        count, read_lengths = lookups.start_reading_lengths(
+            self.name, ids, options["offsets"], options["include_last_offset"], self._owner.readbacks
+        )
         weights = options["per_sample_weights"]
         is_mean = options["mode"] == "mean"
         if weights is not None and (is_mean or weights.shape != ids.shape or weights.dtype != weight.dtype):
             raise UsageError(
                 f"per_sample_weights for {self.name} need mode='sum', the ids' shape and the table's dtype"
             )
-        bags = Bags(lengths, is_mean, None if weights is None else weights.reshape(-1))
-        flat, bags = lookups.without_padding(flat, bags, self._padding(options))
-        return self._look_up(flat, ids, weight, shape=(len(lengths), self._width), bags=bags)
+        bags = Bags(read_lengths, is_mean, None if weights is None else weights.reshape(-1))
+        return self._look_up(
+            read_ids, ids, weight, shape=(count, self._width), padding=self._padding(options), bags=bags
+        )
 
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
         """Pull only the rows that an index needs, if it starts with ids, a number or a slice."""
@@ -136,7 +145,7 @@ class Table:
         if isinstance(first, slice):
             ids = torch.from_numpy(numpy.arange(*first.indices(self.rows)))
         elif isinstance(first, torch.Tensor):
-            ids = first.cpu()
+            ids = first if first.device == self._device else first.cpu()
         elif isinstance(first, int | numpy.integer | list | numpy.ndarray):
             ids = torch.from_numpy(numpy.array(first))
         else:
@@ -229,7 +238,7 @@ class Table:
 
     def gradient_rows(self) -> list[Rows]:
         """Return the parts of the gradient, in which ids may repeat. There are none if the table has no gradient."""
-        parts = [Rows(ids, values.wait()) for ids, values in self._new_gradients]
+        parts = [Rows(ids, read()) for ids, read in self._new_gradients]
         if self._gradient is None:
             return parts
         ids, values = sparse_parts(self._gradient.cpu())  # Module.to() moves a gradient in place.
@@ -239,14 +248,16 @@ class Table:
         padding = options.get("padding_idx")
         return None if padding is None else int(padding % self.rows)
 
-    def _look_up(self, flat: Ids, ids: torch.Tensor, weight: torch.Tensor, **details: Any) -> torch.Tensor:
+    def _look_up(
+        self, read_ids: Callable[[], Ids], ids: torch.Tensor, weight: torch.Tensor, **details: Any
+    ) -> torch.Tensor:
         device = self._device if ids.is_cpu else ids.device
-        lookup = Lookup(self._number, flat, device, self._owner.fetch, self._add_gradient, **details)
+        lookup = Lookup(self._number, read_ids, device, self._owner.fetch, self._add_gradient, **details)
         self._write_slice_back()
         if self._held is None:
-            self._owner.defer(lookup)
+            self._owner.defer(lookup, ids.numel())
         else:
-            lookup.complete(self._held[torch.from_numpy(flat)].to(device), numpy.arange(len(flat)))
+            lookup.complete(self._held[torch.from_numpy(lookup.ids)].to(device), numpy.arange(len(lookup.ids)))
         return lookup.tensor(weight)
 
     def _write_slice_back(self) -> None:
@@ -268,12 +279,12 @@ class Table:
         for start in range(0, self.rows, count):
             ids = numpy.arange(start, min(self.rows, start + count))
             shape = (len(ids), self._width)
-            lookup = Lookup(self._number, ids, self._device, self._owner.fetch, self._add_gradient, shape=shape)
-            self._owner.defer(lookup)
+            lookup = Lookup(self._number, ids.copy, self._device, self._owner.fetch, self._add_gradient, shape=shape)
+            self._owner.defer(lookup, len(ids))
             yield slice(start, start + count), lookup.result()
 
     def _add_gradient(self, ids: Ids, values: torch.Tensor) -> None:
-        self._new_gradients.append((ids, Readback(values)))
+        self._new_gradients.append((ids, self._owner.readbacks.start(values)))
         self._on_gradient(values)
 
 

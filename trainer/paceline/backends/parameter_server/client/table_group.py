@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import torch
 
-from paceline.backends.parameter_server.client.lookups import Lookup, host_ids
+from paceline._torch.device import Readbacks
+from paceline.backends.parameter_server.client.lookups import Lookup
 from paceline.backends.parameter_server.client.row_layout import Pull, RowLayout, RowSource
 from paceline.backends.parameter_server.client.table import Table
 from paceline.model import table_layout
@@ -44,10 +45,11 @@ class PendingLookups:
         self._clock = telemetry.clock
         self._pending = defaultdict[TableGroup, list[Lookup]](list)
         self._values = 0
+        self.readbacks = Readbacks()
 
-    def add(self, group: "TableGroup", lookup: Lookup) -> None:
-        """Defer a lookup."""
-        values = len(lookup.ids) * lookup.shape[-1]
+    def add(self, group: "TableGroup", lookup: Lookup, count: int) -> None:
+        """Defer a lookup of `count` ids."""
+        values = count * lookup.shape[-1]
         if self._values + values > MAX_PENDING_VALUES:
             self.fetch()
         self._pending[group].append(lookup)
@@ -99,6 +101,7 @@ class TableGroup:
         self._signature = signature
         self._layout = RowLayout(signature, servers)
         self._pending = pending
+        self.readbacks = pending.readbacks
         self._metrics = telemetry.metrics
         self.tables = [
             Table(info.name, modules[info.name], device, number, self, on_gradient)
@@ -130,9 +133,9 @@ class TableGroup:
 
     # Lookups.
 
-    def defer(self, lookup: Lookup) -> None:
-        """Add a lookup to the next pull."""
-        self._pending.add(self, lookup)
+    def defer(self, lookup: Lookup, count: int) -> None:
+        """Add a lookup of `count` ids to the next pull."""
+        self._pending.add(self, lookup, count)
 
     def fetch(self) -> None:
         """Complete all deferred lookups."""
@@ -176,20 +179,24 @@ class TableGroup:
     def prefetch(self, wanted: Mapping[Table, torch.Tensor]) -> None:
         """Start pulling rows for the lookups of the next step."""
         by_bank = defaultdict[int, list[tuple[int, Ids]]](list)
-        for table, ids in wanted.items():
+        started = {table: table.start_reading(ids) for table, ids in wanted.items()}
+        for table, read_ids in started.items():
             number = self.tables.index(table)
-            by_bank[self._layout.bank_of(number)].append((number, host_ids(table.name, ids, table.rows)))
+            by_bank[self._layout.bank_of(number)].append((number, read_ids()))
         self._prefetching.append(self._pull(by_bank)[0])
 
     # Steps.
 
-    def gradients(self, optimizer: torch.optim.Optimizer, checks: bool) -> RowGradients:
-        """Return this step's gradients. Raises UsageError if the script has replaced a table or its state."""
+    def begin_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Complete all lookups. Raises UsageError if the script has replaced a table or its state."""
         self.fetch()  # A lookup that is first used after the step must have the rows from before it.
         for table in self.tables:
             table.check_not_replaced()
             if optimizer.state.get(table.weight):
                 raise UsageError(LOADED_STATE.format(name=table.name))
+
+    def gradients(self, checks: bool) -> RowGradients:
+        """Return this step's gradients."""
         return RowGradients(*self._layout.gradients([table.gradient_rows() for table in self.tables], checks))
 
     def changes(self) -> dict[int, Ids]:
