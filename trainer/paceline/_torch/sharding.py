@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 
 from paceline._torch import compat
+from paceline._torch.tensors import unwrapped
 
 FEATURE = "a sharded model"
 GLOO_AVERAGES = "2.16"  # The oldest torch in which gloo's reduce-scatter is known to average. In 2.8 it does not.
@@ -48,12 +49,12 @@ def is_freed(tensor: torch.Tensor) -> bool:
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this process's shard of a DTensor, or an ordinary tensor itself, detached and without a copy."""
+    """Return this process's shard of a DTensor, or another tensor itself, detached, unwrapped and without a copy."""
     if not is_dtensor(tensor):
-        return tensor.detach()
+        return unwrapped(tensor.detach())
     with torch.no_grad():
         shard: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
-    return shard.detach()
+    return unwrapped(shard.detach())
 
 
 def fsdp_modules(model: torch.nn.Module) -> list[Any]:

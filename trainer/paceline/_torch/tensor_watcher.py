@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self
 import torch
 
 from paceline._torch.device import Readback
-from paceline._torch.tensors import versions
+from paceline._torch.tensors import inner_tensors, versions
 
 SAMPLES = 64  # Elements that are compared per tensor.
 LARGEST = 3  # `TensorWatcher.quick` samples this many of the largest tensors, and the smallest.
@@ -201,8 +201,10 @@ class _Views(NamedTuple):
 
 
 def bits(tensor: torch.Tensor) -> torch.Tensor:
-    """View a tensor's elements as integers."""
+    """View a tensor's elements as integers. A wrapper is represented by its largest inner tensor."""
     tensor = tensor.detach()
+    if type(tensor) is not torch.Tensor:
+        tensor = max(inner_tensors(tensor).values(), key=torch.numel)
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
     return tensor.view(INTEGERS[tensor.element_size()])
@@ -220,14 +222,15 @@ def samples(tensor: torch.Tensor) -> torch.Tensor | None:
 
 def _samples_of_a_dense_part(tensor: torch.Tensor) -> torch.Tensor:
     while (view := samples(tensor)) is None:
-        tensor = tensor.detach()[len(tensor) // 2]
+        whole = bits(tensor)
+        tensor = whole[len(whole) // 2]
     return view
 
 
 def _sample_array(tensor: torch.Tensor, live: bool = False) -> Any:
     """Return the samples for NumPy: a `live` view, which makes the tensor's storage unresizable, or else a copy."""
     is_plain = tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous()
-    if is_plain and isinstance(tensor, torch.nn.Parameter):  # The common case is fast, and is never resized.
+    if is_plain and type(tensor) is torch.nn.Parameter:  # The common case is fast, and is never resized.
         return tensor.detach().numpy().reshape(-1)[:: max(1, tensor.numel() // SAMPLES)]
     view = _samples_of_a_dense_part(tensor)
     return (view if live else view.to("cpu", copy=True)).numpy()

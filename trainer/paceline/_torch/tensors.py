@@ -1,6 +1,6 @@
 """Private APIs of tensors and modules. Those that only add speed fall back to public ones."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence, Set
 from typing import Any
 
 import torch
@@ -55,6 +55,53 @@ def has_own_memory(tensor: torch.Tensor) -> bool:
     """Return True if no other tensor shares this one's memory. Autograd may give two parameters the same memory."""
     users = storage_users(tensor)
     return users is not None and users == storage_users(tensor.new_empty(0))
+
+
+def is_wrapper(tensor: torch.Tensor) -> bool:
+    """Return True for a subclass without memory of its own, such as a quantized weight, unless it is a DTensor."""
+    kind: Any = type(tensor)
+    if kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__ or hasattr(kind, "device_mesh"):
+        return False
+    # A table's weight overrides data_ptr() to fetch its rows.
+    return kind.data_ptr is torch.Tensor.data_ptr and tensor.data_ptr() <= tensor.storage_offset() * tensor.itemsize
+
+
+def inner_tensors(tensor: Any) -> dict[str, torch.Tensor]:
+    """Return the tensors that hold a wrapper's data, by the suffix for their names, such as `.scale`.
+
+    The suffix is empty for a single one with the wrapper's shape and dtype, and for a tensor that cannot be unwrapped.
+    """
+    if not (hasattr(tensor, "__tensor_flatten__") and is_wrapper(tensor)):
+        return {"": tensor}
+    if hasattr(tensor, "trigger_wait"):  # The result of a functional collective may still be on its way.
+        return {"": tensor.trigger_wait()}
+    detached = tensor.detach()  # This drops caches, such as a float8 weight's precomputed scale.
+    names, _ = (detached if type(detached) is type(tensor) else tensor).__tensor_flatten__()
+    inner = {f".{name}{end}": each for name in names for end, each in inner_tensors(getattr(tensor, name)).items()}
+    is_alike = [(each.shape, each.dtype) for each in inner.values()] == [(tensor.shape, tensor.dtype)]
+    return {"": inner.popitem()[1]} if is_alike else inner
+
+
+def unwrapped(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the one tensor that holds a wrapper's values, or else the tensor itself."""
+    return tensor if type(tensor) is torch.Tensor else inner_tensors(tensor).get("", tensor)
+
+
+def plain(tensor: torch.Tensor) -> torch.Tensor:
+    """Return `unwrapped(tensor)`. Raises TypeError if that has no memory to read."""
+    tensor = unwrapped(tensor)
+    if is_wrapper(tensor):
+        raise TypeError(f"a wrapper tensor ({type(tensor).__name__}) cannot be saved or sent; use ordinary tensors")
+    return tensor
+
+
+def stored(named: Iterable[tuple[str, torch.Tensor]], keep: Set[torch.Tensor] = frozenset()) -> dict[str, torch.Tensor]:
+    """Return tensors by name, with each quantized one that is not in `keep` replaced by its inner tensors."""
+    return {
+        name + suffix: each if suffix else tensor
+        for name, tensor in named
+        for suffix, each in ({"": tensor} if tensor in keep else inner_tensors(tensor)).items()
+    }
 
 
 def buffer_table(module: torch.nn.Module) -> TensorTable:

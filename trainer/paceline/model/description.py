@@ -7,7 +7,7 @@ import torch
 
 from paceline._torch.remote_tensors import is_remote
 from paceline._torch.sharding import fsdp_modules, is_dtensor, own_name, uses_fsdp1
-from paceline._torch.tensors import transient_buffers, uncompiled
+from paceline._torch.tensors import stored, transient_buffers, uncompiled
 from paceline.model import optimizers
 from paceline.model.signature import ITEM_BYTES, TRAINABLE, Signature, TensorInfo
 from paceline_core.errors import UsageError
@@ -35,22 +35,23 @@ def describe(
     all_buffers = dict(model.named_buffers())
     transient = transient_buffers(model)
     shown = [entry for entry in model.named_buffers(remove_duplicate=False) if entry[0] not in transient]
-    for name, tensor in [*model.named_parameters(remove_duplicate=False), *shown, *all_buffers.items()]:
+    trained = trained_parameters(optimizer)
+    parameters = stored(model.named_parameters(remove_duplicate=False), keep=set(trained))
+    for name, tensor in [*parameters.items(), *shown, *all_buffers.items()]:
         if names.setdefault(tensor, name) != name:
             aliases[name] = names[tensor]
-    trained = trained_parameters(optimizer)
     for position, tensor in enumerate(trained):
         names.setdefault(tensor, f"optimizer.{position}")
     known = {*trained, *tables}
     grouped = [(p, index) for index, group in enumerate(optimizer.param_groups) for p in group["params"]]
     buffers = [] if again else [(name, buffer) for name, buffer in all_buffers.items() if buffer not in known]
-    frozen = [] if again else frozen_parameters(model, optimizer)
+    distinct = [] if again else list(dict.fromkeys(parameters.values()))
     return Signature(
         optimizers.name_of(optimizer),
         optimizers.settings(optimizer),
         tuple(_info(names[p], p, TRAINABLE) for p in trained if p not in tables),
         tuple(index for p, index in grouped if p not in tables),
-        tuple(_info(names[p], p, tuple(ITEM_BYTES)) for p in frozen if p not in known),
+        tuple(_info(names[p], p, tuple(ITEM_BYTES)) for p in distinct if p not in known),
         tuple(_info(name, b, tuple(ITEM_BYTES)) for name, b in buffers),
         tuple(name for name, _ in buffers if name in transient),
         aliases,
@@ -127,12 +128,6 @@ def model_alone(model: torch.nn.Module) -> Signature:
 def parameter_names(model: torch.nn.Module) -> set[str]:
     """Return the names of a model's parameters without wrappers. Merging an adapter, for example, changes them."""
     return {own_name(name) for name, _ in model.named_parameters(remove_duplicate=False)}
-
-
-def frozen_parameters(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Return the model's parameters that the optimizer does not have."""
-    known = set(trained_parameters(optimizer))
-    return [p for p in model.parameters() if p not in known]
 
 
 def _info(name: str, tensor: torch.Tensor, allowed: tuple[str, ...]) -> TensorInfo:

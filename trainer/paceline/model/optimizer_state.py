@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from safetensors.torch import load, save
 
+from paceline._torch.tensors import plain
 from paceline_core.buckets import Bucket, Slice
 from paceline_core.errors import ProtocolError
 
@@ -43,7 +44,7 @@ def tensors(states: Iterable[tuple[Slice, State]]) -> dict[str, torch.Tensor]:
         for key, value in state.items():
             name = f"{piece.parameter}:{piece.start}:{key}"
             if isinstance(value, torch.Tensor):
-                entries[name] = value
+                entries[name] = plain(value)
             else:
                 numbers[name] = value
     try:
@@ -102,7 +103,7 @@ def cut(parameter: torch.Tensor, state: State, piece: Slice) -> dict[str, Any]:
     def part(key: str, value: Any) -> Any:
         same_shape = isinstance(value, torch.Tensor) and value.shape == parameter.shape
         per_element = same_shape and not (value.dim() == 0 and key in ONCE)
-        return value.detach().reshape(-1)[piece.start : piece.stop] if per_element else value
+        return plain(value.detach()).reshape(-1)[piece.start : piece.stop] if per_element else value
 
     return {key: part(key, value) for key, value in state.items()}
 

@@ -19,6 +19,7 @@ import torch
 from safetensors.torch import load, save
 
 from paceline._torch.sharding import is_dtensor, is_shard
+from paceline._torch.tensors import plain
 from paceline_core.errors import CheckpointDamaged
 
 SHAPE = "value"  # The name of the JSON entry.
@@ -113,7 +114,7 @@ class Tensors(dict[str, torch.Tensor]):
     def keep(self, tensor: torch.Tensor) -> str:
         """Add a tensor and return its name. It may be as large as a model, so clone it only if it shares storage."""
         name = str(len(self))
-        contiguous = tensor.detach().cpu().contiguous()
+        contiguous = plain(tensor.detach()).cpu().contiguous()
         memory = contiguous.untyped_storage()
         is_shared = memory.nbytes() != contiguous.nbytes or memory.data_ptr() in self._memory
         self._memory.add(memory.data_ptr())

@@ -1,12 +1,13 @@
 """Zero-copy byte views of tensors, for sending and receiving them."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 import torch
 
 from paceline._torch.device import has_streams
+from paceline._torch.tensors import is_wrapper, plain, stored, unwrapped
 from paceline.model.signature import TensorInfo
 from paceline_core.buckets import Bucket
 
@@ -17,7 +18,7 @@ def memory(tensor: torch.Tensor) -> memoryview:
     """Return a view of a contiguous CPU tensor's bytes."""
     if not tensor.numel():
         return memoryview(b"")
-    return memory_of(tensor.detach().view(-1).view(torch.uint8).numpy())
+    return memory_of(plain(tensor.detach().view(-1)).view(torch.uint8).numpy())
 
 
 def memory_of(array: Any) -> memoryview:
@@ -26,11 +27,18 @@ def memory_of(array: Any) -> memoryview:
 
 
 def storable(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor in a dtype that safetensors supports.
+    """Return the tensor unwrapped, in a dtype that safetensors supports. Raises TypeError for a quantized wrapper.
 
     complex128 becomes pairs of float64, which `torch.view_as_complex` converts back.
     """
+    tensor = plain(tensor)
     return torch.view_as_real(tensor.resolve_conj()) if tensor.dtype is torch.complex128 else tensor
+
+
+def readable_tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:
+    """Return a state dict's tensors. Wrappers are replaced by their inner tensors, or left out if they hide them."""
+    tensors = stored((name, each) for name, each in state.items() if isinstance(each, torch.Tensor))
+    return {name: inner for name, each in tensors.items() if not is_wrapper(inner := unwrapped(each))}
 
 
 class Bytes:

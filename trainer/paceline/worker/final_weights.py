@@ -13,7 +13,7 @@ from paceline.data.sampling import fingerprint
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.model import sharded_weights, weight_files
 from paceline.model.description import parameter_names
-from paceline.model.tensor_bytes import storable
+from paceline.model.tensor_bytes import readable_tensors, storable
 from paceline.model.weight_checksum import checksums
 from paceline.terminal import script_warnings
 from paceline_core.launch import Launch
@@ -53,7 +53,7 @@ def save_if_restructured(launch: Launch, index: int, model: torch.nn.Module, nam
     if not removed:
         return
     state = {} if any(map(is_remote, model.parameters())) else uncompiled(model).state_dict()
-    tensors = {name: storable(each) for name, each in state.items() if isinstance(each, torch.Tensor)}
+    tensors = {name: storable(each) for name, each in readable_tensors(state).items()}
     if not tensors or any(each.is_quantized or each.is_meta for each in tensors.values()):
         script_warnings.warn(OLD_STRUCTURE, min(removed))
     elif folder := weights.final_folder(launch, sum(each.nbytes for each in tensors.values())):

@@ -35,7 +35,7 @@ from paceline.data.policy import DataPolicy
 from paceline.data.position import Iteration
 from paceline.data.sharded_loader import ShardedLoader
 from paceline.data.step_loop import StepCounts, StepLoop
-from paceline.model import embeddings, optimizer_extras
+from paceline.model import embeddings, optimizer_extras, wrapper_checks
 from paceline.model.description import (
     is_sharded,
     local_parameters,
@@ -186,6 +186,7 @@ class Training:
             embeddings.materialize(model, optimizer)
         elif self.launch.spec.checkpoint is not None:
             optimizer_extras.warn_if_lost_on_servers(optimizer)
+        wrapper_checks.check(model, optimizer, self.launch.spec.checkpoint is not None, not self.launch.spec.ring)
         warn_of_modules_outside(model, optimizer)
         self._gpu.check_used(model.parameters())
         self._models.setdefault(model, parameter_names(model))

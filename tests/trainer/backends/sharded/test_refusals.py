@@ -1,5 +1,7 @@
 """Unsupported uses of a sharded model are refused early, with a message that gives the fix."""
 
+import inspect
+
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -7,6 +9,7 @@ from safetensors.torch import load_file
 from paceline._torch import compat
 from paceline.backends.sharded import layout
 from paceline_core.errors import UsageError
+from tests.support import wrapper_tensors
 
 START = """
 import pytest, torch, paceline
@@ -46,10 +49,13 @@ batches = paceline.shard([torch.ones(2, 3)] * 4)
 with refused(r"call paceline.distribute\\(\\) before paceline.shard\\(\\)"):
     distribute(parallelize_module(nn.Linear(3, 4), mesh, ColwiseParallel()))
 
-model = fully_shard(nn.Linear(3, 3), mesh=mesh)
+model = nn.Linear(3, 3)
+model.wrapped = nn.Parameter(Wrapped(torch.arange(4.0)), requires_grad=False)
+fully_shard(model, mesh=mesh)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with torch.no_grad():
     model(torch.ones(2, 3))  # This leaves whole parameters in the model.
+model.base = quantized()
 model.adapter = nn.Linear(3, 3)
 paceline.distribute(model, optimizer)
 with refused("either all sharded or all whole"):
@@ -74,11 +80,13 @@ with torch.no_grad():  # As in merging an adapter, here into gathered parameters
     model.weight.fill_(7)
 del model.adapter
 """
-    outcome = run(START + script, strategy="AllReduce")
+    outcome = run(inspect.getsource(wrapper_tensors) + START + script, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert "which count twice in an evaluation" in outcome.output
     saved = load_file(outcome.folder / "weights.safetensors")
-    assert saved.keys() == {"weight", "bias"}
+    assert saved.keys() == {"weight", "bias", "wrapped"}
+    assert saved["wrapped"].tolist() == [0, 1, 2, 3]
+    assert "base is a wrapper tensor (Quantized), which the final weights may lack" in outcome.output
     assert saved["weight"].eq(7).all()
 
 

@@ -4,7 +4,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import torch
@@ -21,6 +21,7 @@ from paceline.control.server_line import ServerLine
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.model import weight_checksum, weight_files
 from paceline.model.signature import Signature
+from paceline.model.tensor_bytes import readable_tensors
 from paceline.telemetry import failure
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
@@ -146,8 +147,7 @@ class RingMember:
         if not (self.launch.output or self.launch.weights):
             return
         for index, model in enumerate(models):
-            state: Mapping[str, object] = uncompiled(model).state_dict()
-            tensors = {k: v for k, v in state.items() if isinstance(v, torch.Tensor)}
+            tensors = readable_tensors(uncompiled(model).state_dict())
             if folder := weights.final_folder(self.launch, sum(tensor.nbytes for tensor in tensors.values())):
                 retry_on_full_disk(partial(weights.save, tensors, folder / weight_files.file(index)), lambda: False)
             trained = {name for name, _ in uncompiled(model).named_parameters(remove_duplicate=False)}

@@ -10,6 +10,7 @@ from torch.distributed import ReduceOp
 
 from paceline._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline._torch.tensor_watcher import TensorWatcher
+from paceline._torch.tensors import inner_tensors
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.backends.all_reduce.reducer import Reducer
@@ -306,7 +307,7 @@ def with_sparse_gradients(model: torch.nn.Module) -> set[torch.Tensor]:
 def spread(tensors: Sequence[torch.Tensor], process_group: Any, device: torch.device) -> None:
     """Broadcast worker 0's tensors as bytes, because not every backend supports every dtype."""
     sent = []
-    for tensor in dict.fromkeys(tensors):
+    for tensor in dict.fromkeys(inner for each in tensors for inner in inner_tensors(each).values()):
         raw = tensor.detach().contiguous().view(-1).view(torch.uint8).to(device)
         if len(raw):
             sent.append((tensor, raw, process_group.broadcast(raw, 0)))

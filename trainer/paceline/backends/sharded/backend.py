@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from paceline._torch import autograd, sharding
+from paceline._torch.tensors import is_wrapper
 from paceline.backends.all_reduce.member import RingMember, check_same_model, meet
 from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
@@ -264,6 +265,7 @@ class ShardedBackend(TrainingBackend):
         nbytes = sum(info.nbytes for info in (*signatures[0].parameters, *signatures[0].untrained))
         if folder := weights.final_folder(launch, nbytes // launch.spec.workers.replicas):
             chunks, trained = self._state.weights(model)
+            chunks = replace(chunks, tensors={n: each for n, each in chunks.tensors.items() if not is_wrapper(each)})
             path = folder / weight_files.worker_file(launch.ordinal, index)
             metadata = chunks.metadata() | {sharded_weights.WORKERS: str(launch.world_size)}
             retry_on_full_disk(partial(weights.save, chunks.tensors, path, metadata), lambda: False)

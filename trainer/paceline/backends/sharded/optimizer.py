@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from paceline._torch import sharding
 from paceline._torch.optimizer_hooks import ADDED_LATE, on_step
-from paceline._torch.tensors import multiply_each, norm_each, uncompiled
+from paceline._torch.tensors import multiply_each, norm_each, stored, uncompiled
 from paceline.backends.sharded.layout import Layout
 from paceline.model.description import parameter_names, trained_parameters
 from paceline.model.finite_gradients import DOTTED, HALVES
@@ -59,7 +59,7 @@ class ShardedOptimizer:
         self.signature = _with_own_names(signature)
         self.parameters = trained_parameters(optimizer)
         self.number = 0  # The number of its last step.
-        named = dict(uncompiled(model).named_parameters())
+        named = stored(uncompiled(model).named_parameters())
         self.frozen = {sharding.own_name(info.name): named[info.name] for info in signature.frozen}
         self.chunks = [layout.chunk(parameter, index) for index, parameter in enumerate(self.parameters)]
         self.names = parameter_names(model)

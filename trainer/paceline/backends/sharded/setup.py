@@ -1,12 +1,14 @@
 """Check a sharded model and its training's spec, and give the model's replicas the same start."""
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from paceline._torch import sharding
+from paceline._torch.tensors import inner_tensors
 from paceline.model.description import trained_parameters
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
@@ -88,8 +90,8 @@ def spread_to_replicas(tensors: Iterable[Any], device: torch.device) -> None:
         if sharding.is_dtensor(tensor):
             replicated = (n for n, placement in enumerate(tensor.placements) if placement.is_replicate())
             groups = [tensor.device_mesh.get_group(dimension) for dimension in replicated]
-        own = sharding.local(tensor)
-        for group in groups if own.numel() else ():
+        filled = [own for own in inner_tensors(sharding.local(tensor)).values() if own.numel()]
+        for own, group in product(filled, groups):
             raw = own.contiguous().view(-1).view(torch.uint8).to(device)
             dist.broadcast(raw, group=group, group_src=0)
             own.copy_(raw.view(own.dtype).view(own.shape))

@@ -12,7 +12,7 @@ import torch
 
 from paceline._torch.grad_scaler import current_scale
 from paceline._torch.tensor_watcher import TensorWatcher
-from paceline._torch.tensors import uncompiled
+from paceline._torch.tensors import is_wrapper, stored, uncompiled, unwrapped
 from paceline.backends.all_reduce import group_checkpoint
 from paceline.backends.all_reduce.process_group import RingGroup
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
@@ -229,6 +229,9 @@ def _obstacle_of_state(group: RingOptimizer) -> str | None:
     state = group.optimizer.state
     if set(state) - set(group.parameters):
         return "the optimizer has a state that belongs to no parameter"
+    tensors = (value for each in state.values() for value in each.values() if isinstance(value, torch.Tensor))
+    if any(is_wrapper(unwrapped(tensor)) for tensor in tensors):
+        return "the optimizer's state has wrapper tensors"
     plain = [{k: v for k, v in each.items() if not isinstance(v, torch.Tensor)} for each in state.values()]
     try:
         state_values.encode(plain)
@@ -248,7 +251,7 @@ def _tensors(group: RingOptimizer) -> dict[str, torch.Tensor]:
     model = uncompiled(group.model)
     out = dict[str, torch.Tensor]()
     seen = set[int]()
-    named = [*model.named_parameters(), *model.named_buffers()]
+    named = stored([*model.named_parameters(), *model.named_buffers()]).items()
     for name, tensor in [*named, *((f"optimizer.{i}", p) for i, p in enumerate(group.parameters))]:
         if id(tensor) not in seen:
             seen.add(id(tensor))

@@ -4,6 +4,7 @@ They are tracked by name, because a forward pass may assign a new tensor to a bu
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -124,5 +125,5 @@ def fits(tensor: torch.Tensor, info: TensorInfo) -> bool:
 def slot_of(model: torch.nn.Module, name: str) -> TensorSlot:
     """Return where the named parameter or buffer is stored."""
     path, _, key = name.rpartition(".")
-    module = model.get_submodule(path)
-    return table_of(module, key), key
+    owner = attrgetter(path)(model) if path else model  # It is a wrapper tensor for one of its inner tensors.
+    return vars(owner) if isinstance(owner, torch.Tensor) else table_of(owner, key), key
