@@ -34,7 +34,7 @@ from paceline.recovery import capture
 from paceline.telemetry import metrics
 from paceline.transport.messages import plain
 from paceline_core.buckets import Slice
-from paceline_core.errors import CheckpointDamaged, ModelMismatch
+from paceline_core.errors import CheckpointDamaged, CheckpointSkipped, ModelMismatch
 from paceline_core.launch import NEWEST, Role
 from paceline_core.spec import Level
 from tests.support import own_optimizer
@@ -370,15 +370,15 @@ def test_dropping_worker_abandons_pending_checkpoint(tmp_path: Path) -> None:
 def full(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
     """Make writing a file of this name fail, once."""
     names: list[str] = []
-    real = checkpoint_folder.write
+    real = Folder.write
 
-    def write(folder: Path, name: str, fill: Callable[[Path], object]) -> Any:
+    def write(folder, name, *more):
         if name in names:
             names.remove(name)
-            raise OSError(errno.ENOSPC, "No space left on device", str(folder / name))
-        return real(folder, name, fill)
+            raise OSError(errno.ENOSPC, "No space left on device", str(folder.inside(name)))
+        return real(folder, name, *more)
 
-    monkeypatch.setattr(checkpoint_folder, "write", write)
+    monkeypatch.setattr(Folder, "write", write)
     yield names.append
     assert not names
 
@@ -430,13 +430,15 @@ def test_training_survives_broken_checkpoint_folder(tmp_path: Path, caplog: pyte
 
 
 def test_all_servers_skip_same_corrupt_checkpoint(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Only server 0 verifies the newest checkpoint and finds it corrupt."""
+    """Only server 2 reads the corrupt file."""
     settings: dict[str, Any] = {"shards": 3, "checkpoint": {**CHECKPOINT, "to": str(tmp_path / "kept")}}
     saves = partial(
         train, ready=lambda step: step % 2 == 1 or step == 0 or (str(tmp_path / "kept/test"), step) in SAVED
     )
     (expected,) = weights(tmp_path / "saving", saves, **settings)
     damage(checkpoint_folder.complete(tmp_path / "kept/test")[0] / "ps-2.0.optimizer.safetensors")
+    with pytest.raises(CheckpointSkipped, match="ps-2"):
+        weights(tmp_path / "skipping", train, resume=NEWEST, **settings)
     (resumed,) = weights(tmp_path / "resumed", train, resume=NEWEST, **settings)
     assert equal(resumed, expected)
     assert "skipping a checkpoint" in caplog.text

@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
+from paceline._torch.tensors import plain
 from paceline.checkpoint.frozen_files import FrozenPart
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import PartReport
@@ -158,6 +159,7 @@ def copy(value: Any) -> Any:
     """
     if not isinstance(value, torch.Tensor):
         return value
+    value = plain(value)
     if value.device.type != "cpu" or value.nbytes < LARGE_BYTES or torch.get_num_threads() > 1:
         return value.detach().to("cpu", copy=True).contiguous()
     result = torch.empty(value.shape, dtype=value.dtype, device="cpu")

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from paceline._torch.tensors import uncompiled
+from paceline._torch.tensors import stored, uncompiled
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.checkpoint import frozen_files, part_writer
 from paceline.checkpoint.frozen_files import FrozenFile, FrozenFiles
@@ -129,7 +129,7 @@ def _named(key: str, value: Any, parameter: torch.Tensor) -> str:
 def untrained(model: torch.nn.Module, signature: Signature) -> dict[str, torch.Tensor]:
     """Return the current frozen parameters and buffers, by name."""
     model = uncompiled(model)
-    tensors = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers())
+    tensors = stored(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers())
     return {info.name: tensors[info.name] for info in signature.untrained}
 
 

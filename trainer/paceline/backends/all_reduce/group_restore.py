@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
+from paceline._torch.tensors import plain
 from paceline.backends.all_reduce import group_checkpoint
 from paceline.backends.all_reduce.group_checkpoint import FLAT
 from paceline.backends.all_reduce.ring_optimizer import spread
@@ -47,7 +48,7 @@ def restore(
     rank, size = (peers.process_group.rank(), peers.process_group.size()) if peers else (0, 1)
     optimizer.state.clear()
     parameters = trained_parameters(optimizer)
-    dense = [each.detach().contiguous() for each in parameters]
+    dense = [plain(each.detach()).contiguous() for each in parameters]
     held = {index: {0: each.view(-1)} for index, each in enumerate(dense)}
     untrained = {
         name: each for name, each in group_checkpoint.untrained(model, signature).items() if each not in others

@@ -6,12 +6,13 @@ snapshot is captured, and the last copies are written.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 import torch
 
 from paceline._torch.tensor_watcher import TensorWatcher
+from paceline._torch.tensors import stored
 from paceline.backends.all_reduce import group_checkpoint, group_restore
 from paceline.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.backends.base import WorkerContext
@@ -20,18 +21,9 @@ from paceline.checkpoint.frozen_files import FrozenFiles
 from paceline.checkpoint.part_writer import Part
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.untrained_watcher import UntrainedWatcher
-from paceline.model.description import trained_parameters
 from paceline.model.signature import Signature
+from paceline.model.weight_checksum import checksums
 from paceline.recovery.capture import MAX_CHANGED_BYTES
-
-
-@dataclass(frozen=True)
-class Filled:
-    """A model and optimizer that were loaded from a checkpoint, and a watcher of all their tensors."""
-
-    model: torch.nn.Module
-    optimizer: torch.optim.Optimizer
-    watcher: TensorWatcher
 
 
 class WholeState:
@@ -44,7 +36,7 @@ class WholeState:
         self._groups = groups
         self._signatures: list[Signature] = []
         self._others: list[Collection[torch.Tensor]] = []  # Per group, the parameters that earlier groups train.
-        self._filled: dict[int, Filled] = {}  # The groups that were loaded from the checkpoint.
+        self._filled: dict[int, object] = {}  # The checksums of each group that was loaded from the checkpoint.
         self._frozen = FrozenFiles()
         # These are filled while a checkpoint is due, with one entry per group.
         self._copies: list[Part | str] = []
@@ -69,23 +61,23 @@ class WholeState:
         self._others.append(others)
         if restored is not None:
             group_restore.restore(restored, number, model, optimizer, signature, others, self._frozen, peers)
-            self._filled[number] = Filled(model, optimizer, TensorWatcher(partial(_all_tensors, model, optimizer)))
+            self._filled[number] = None
 
     def added(self) -> None:
         """Take the newest group's weights, after worker 0's broadcast, as the restored state."""
-        if (restored_group := self._filled.get(len(self._signatures) - 1)) is not None:
-            restored_group.watcher.reset()
+        if len(self._groups) - 1 in self._filled:
+            self._filled[len(self._groups) - 1] = self._checksums(len(self._groups) - 1)
 
     def restore_again(self, restored: Restored) -> None:
         """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""
-        has_changed = any(filled.watcher.has_changed() for filled in self._filled.values())
-        loaded = {number: (filled.model, filled.optimizer) for number, filled in self._filled.items()}
-        self._filled = {}  # The watchers would keep the optimizer's state alive while it is loaded again.
-        if has_changed:  # The others may have changed nothing, so this worker reads alone.
-            for number, (model, optimizer) in loaded.items():
-                signature = self._signatures[number]
-                group_restore.restore(restored, number, model, optimizer, signature, self._others[number], self._frozen)
-                self._groups[number].mark_synchronized()
+        filled = self._filled
+        self._filled = {}
+        if any(self._checksums(number) != before for number, before in filled.items()):
+            for number in filled:  # The others may have changed nothing, so this worker reads alone.
+                group = self._groups[number]
+                described = self._signatures[number], self._others[number]
+                group_restore.restore(restored, number, group.model, group.optimizer, *described, self._frozen)
+                group.mark_synchronized()
 
     def untrained(self, number: int) -> list[torch.Tensor]:
         """Return one group's frozen parameters and buffers."""
@@ -112,6 +104,14 @@ class WholeState:
         self._states = []
         return parts
 
+    def _checksums(self, number: int) -> object:
+        """Sum a group's values. Accelerate replaces the optimizer's tensors with equal ones, which is no change."""
+        group = self._groups[number]
+        model = stored([*group.model.named_parameters(), *group.model.named_buffers()]).values()
+        states = (group.optimizer.state.get(parameter, {}).values() for parameter in group.parameters)
+        tensors = [*dict.fromkeys([*group.parameters, *model]), *filter(torch.is_tensor, chain.from_iterable(states))]
+        return [each.shape for each in tensors], checksums(tensors).tolist()
+
     def _follow_structure(self) -> bool:
         """Accept the changes to the model that its framework restores, such as pruning. Return True for new ones."""
         if self._framework is None or not self._framework.restores_structure():
@@ -133,10 +133,6 @@ class WholeState:
         is_computed = self._loop.has_gradients
         renewed = partial(group_checkpoint.with_changed, copied, self._signatures[number], self._frozen)
         return part_writer.attempt(lambda: renewed(late.found(is_computed, MAX_CHANGED_BYTES)))
-
-
-def _all_tensors(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    return [*model.parameters(), *model.buffers(), *trained_parameters(optimizer), *_state_tensors(optimizer)]
 
 
 def _state_tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -1,12 +1,14 @@
 """Check a sharded model and its training's spec, and give the model's replicas the same start."""
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from paceline._torch import sharding
+from paceline._torch.tensors import inner_tensors
 from paceline.model.description import trained_parameters
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
@@ -93,8 +95,8 @@ def spread_to_replicas(tensors: Iterable[Any], device: torch.device) -> None:
 @torch.no_grad()
 def broadcast(tensor: torch.Tensor, route: Iterable[tuple[Any, int]], device: torch.device) -> None:
     """Broadcast a local chunk in each process group, from the given global rank."""
-    own = sharding.local(tensor)
-    for group, source in route if own.numel() else ():
+    filled = [own for own in inner_tensors(sharding.local(tensor)).values() if own.numel()]
+    for own, (group, source) in product(filled, route):
         raw = own.contiguous().view(-1).view(torch.uint8).to(device)
         dist.broadcast(raw, source, group)
         own.copy_(raw.view(own.dtype).view(own.shape))
