@@ -5,9 +5,11 @@ import random
 import pytest
 
 from paceline_core.attribution import WINDOW_SECONDS
+from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import MIN_STEPS, Analysis
-from paceline_core.diagnosis.findings import names
-from paceline_core.diagnosis.measurements import Work, WorkerFacts
+from paceline_core.diagnosis.findings import Location, names
+from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, Work, WorkerFacts
+from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, WorkerSamples
 from tests.support.seeds import chosen_seed
 
 SEED = chosen_seed()
@@ -27,6 +29,8 @@ def train(slow=healthy, workers=4, steps=200, unit=0.1, facts=None, seed=SEED, i
         own = {}
         for worker in range(workers):
             parts = {"compute": 1.0, "data": 0.005, "link": 0.01, "exchange": 0.02} | slow(step, worker, rng)
+            if sampled := parts.pop("lines", None):
+                analysis.samples[worker].add(Samples(1, unit * sum(sampled.values()), sampled))
             size = parts.pop("size", 64)
             seconds = {name: value * unit * rng.gauss(1, JITTER) for name, value in parts.items()}
             exchange = seconds.pop("exchange") + seconds.get("server", 0.0)
@@ -99,7 +103,7 @@ def test_healthy_runs_have_no_finding(workers):
         assert analysis.overall_findings() == analysis.recent_findings() == []
 
 
-def test_steady_work_between_steps_is_no_finding():
+def test_steady_work_between_steps_is_no_finding_without_samples():
     assert train(on(None, between=0.5))[0].overall_findings() == []
 
 
@@ -227,3 +231,105 @@ def test_machine_evidence_changes_the_advice(machine, evidence, advice):
 )
 def test_workers_are_named_in_few_words(workers, words):
     assert names(workers) == words
+
+
+def test_one_fast_worker_does_not_make_the_others_slow():
+    assert train(on({0}, compute=0.88))[0].overall_findings() == []
+
+
+def test_one_slow_worker_among_many_independent_ones_is_named_at_its_small_cost():
+    (finding,) = train(on({5}, compute=2), workers=16, in_lockstep=False)[0].overall_findings()
+    assert (finding.workers, finding.cost) == ((5,), pytest.approx(0.5 / 16, abs=0.01))
+
+
+def line(number, part="step", activity="operator", call=""):
+    return Line(Part(part), Activity(activity), Location("train.py", number, "main"), call)
+
+
+def spends(part, activity, workers=None, since=0, slow_machine=None, call=""):
+    """Return a training whose model is on line 1, and in which these workers spend as long again on line 7."""
+
+    def parts(step, worker, rng):
+        factor = 2 if worker == slow_machine else 1
+        extra = factor * (step >= since and (workers is None or worker in workers))
+        times = {"compute": factor + extra} if part == "step" else {"compute": factor, part: extra}
+        return times | {"lines": {line(1): factor} | ({line(7, part, activity, call): extra} if extra else {})}
+
+    return parts
+
+
+@pytest.mark.parametrize(
+    ("script", "cause", "workers", "number", "advice"),
+    [
+        (spends("step", "script"), "script", (), 7, "less often"),
+        (spends("step", "python_loop"), "script", (), 7, "whole tensors"),
+        (spends("between", "python_loop"), "script", (), 7, "whole tensors"),
+        (spends("between", "script"), "between_steps", (), 7, "background"),
+        (spends("between", "script", {0}), "between_steps", (0,), 7, "background"),
+        (spends("step", "script", {0}), "script", (0,), 7, "less often"),
+        (spends("step", "operator", {0}), "script", (0,), 7, "less often"),
+        (spends("step", "model_call", {0}), "compute", (0,), None, "move the worker"),
+        (spends("step", "operator", slow_machine=2), "compute", (2,), None, "move the worker"),
+        (spends("data", "fetching"), "data", (), 7, "Set the DataLoader's num_workers"),
+        (spends("data", "awaiting_loader"), "data", (), 7, "Raise the DataLoader's num_workers"),
+        (spends("data", "starting_loader"), "data", (), 7, "persistent_workers"),
+        (spends("between", "starting_loader"), "data", (), 7, "persistent_workers"),
+        (spends("collection", "script", call="gc.collect"), "garbage_collection", (), 7, "Remove this call"),
+        (spends("step", "anomaly_detection"), "settings", (), None, "detect_anomaly"),
+        (spends("step", "compiling"), "settings", (), 7, "recompiles"),
+    ],
+)
+def test_sampled_slowdown_gets_its_line_cost_and_advice(script, cause, workers, number, advice):
+    analysis, _ = train(script, steps=60)
+    for (finding,) in (analysis.overall_findings(), analysis.recent_findings()):
+        assert (finding.cause, finding.workers, finding.location and finding.location.line) == (cause, workers, number)
+        assert finding.cost == pytest.approx(0.5, abs=0.05)
+        assert advice in finding.advice
+
+
+@pytest.mark.parametrize(("part", "activity"), [("step", "operator"), ("between", "operator"), ("step", "model_call")])
+def test_honest_work_is_no_finding(part, activity):
+    assert train(spends(part, activity))[0].overall_findings() == []
+
+
+def test_slow_machine_stays_one_although_its_script_line_is_slower_too():
+    findings = train(spends("step", "script", slow_machine=2))[0].overall_findings()
+    assert found(findings) == {"compute": [2], "script": []}
+    assert sum(finding.cost for finding in findings) == pytest.approx(0.75, abs=0.05)
+
+
+@pytest.mark.parametrize("activity", ["script", "operator"])
+def test_slow_period_names_the_line_that_is_new(activity):
+    (finding,) = train(spends("step", activity, since=100))[0].overall_findings()
+    assert (finding.cause, finding.location.line, finding.since_step) == ("script", 7, 100)
+    assert finding.cost == pytest.approx(1 / 3, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("slow", "facts", "cause", "advice"),
+    [
+        (healthy, {"cpu": CpuUse(2, 6, 1, 0.3, 0.6)}, "settings", "fewer workers"),
+        (healthy, {"cpu": CpuUse(8, 4, 8, 0.3, 0.6)}, "settings", "threads to 2"),
+        (on(None, exchange=1), {"script": ScriptSetup(exchanges=4)}, "settings", "DDP model's no_sync"),
+        (on(None, exchange=1), {"script": ScriptSetup(backward_passes=4)}, "communication", "more accumulation"),
+        (spends("data", "starting_loader"), {"script": ScriptSetup(has_persistent_loader=True)}, "data", "once"),
+        (on(None, collection=1), {"script": ScriptSetup(collects_together=True)}, "garbage_collection", "Raise"),
+        (lengths, {}, "uneven_batches", "a sampler"),
+        (lengths, {"script": ScriptSetup(shards_data=True)}, "uneven_batches", "lengths=..."),
+    ],
+)
+def test_advice_fits_the_settings(slow, facts, cause, advice):
+    (finding,) = train(slow, facts=[WorkerFacts(**facts)] * 4)[0].overall_findings()
+    assert finding.cause == cause
+    assert advice in finding.advice
+
+
+def test_samples_of_one_of_ten_thousand_workers_stay_bounded_and_keep_their_time():
+    limit = samples.limit_for(10_000)
+    kept = WorkerSamples(limit)
+    for number in range(10, 1000):
+        kept.add(
+            Samples(1, 2.0, {line(7): 1.0, line(number): 1.0}, {("main", "slow"): 1.0, ("main", str(number)): 1.0})
+        )
+    assert max(len(kept.whole.lines), len(kept.whole.stacks)) <= limit == samples.MIN_ENTRIES
+    assert kept.lines(is_recent=False)[line(7)] == kept.whole.per_step(kept.whole.stacks)["main", "slow"] == 1.0

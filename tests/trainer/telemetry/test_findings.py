@@ -87,6 +87,20 @@ def test_verdict_and_summary_follow_from_the_findings():
     assert status.summary(plane)["findings"][0]["workers"] == "worker-1 and worker-2"
 
 
+def test_straggler_changes_once_another_worker_is_clearly_slower():
+    def phases(step, worker):
+        own = [0.1, 0.2, 0.4 if step > 30 else 0.1]
+        return {"forward": own[worker], "wait": max(own) - own[worker]}
+
+    plane = feed("Synchronous", 30, phases)
+    assert status.current(plane)["verdict"]["worker"] == 1
+    for step in range(31, 100):
+        for worker in range(3):
+            plane.statistics.report(worker, [a_row(step, phases(step, worker))], {})
+    current = status.current(plane)
+    assert (named(current["findings"]), current["verdict"]["worker"]) == ({"compute": [1, 2]}, 2)
+
+
 FAST = {"forward": 0.1, "wait": 0.2}
 
 

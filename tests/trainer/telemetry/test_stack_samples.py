@@ -1,0 +1,187 @@
+"""From real stacks to lines and activities. The samples are taken at chosen moments, so no test depends on timing."""
+
+import io
+import random
+import sys
+import threading
+import time
+import zlib
+
+import msgspec
+import pytest
+import torch
+
+from paceline._torch.code_sites import StackReader
+from paceline.telemetry.reported_samples import NAME_LENGTH, ReportedSamples
+from paceline.telemetry.worker import stack_rules, stack_sampler
+from paceline.telemetry.worker.loader_samples import LoaderSamples
+from paceline.telemetry.worker.phase_clock import PhaseClock, Step
+from paceline.telemetry.worker.sample_totals import SampleTotals
+from paceline.telemetry.worker.stack_sampler import Sample, StackSampler
+from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.samples import MAX_DEPTH, Activity, Line, Part, Samples
+from tests.support.runs import eventually
+
+X = torch.ones(2, 2)
+STEP = Step([("other", 0.0), ("forward", 1.0)], end=2.0)
+
+
+def stack_in(native, function):
+    """Run a function in a thread, and return its stack when it calls the native function with this name."""
+    stacks = []
+
+    def on_event(frame, event, called):
+        if event == "c_call" and called.__name__ == native and not stacks:
+            reader = StackReader(threading.get_ident())
+            stacks.append(reader.read()[:-3])  # Without this hook and the reader.
+
+    def run():
+        sys.setprofile(on_event)
+        function()
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    thread.join()
+    return stacks[0]
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        time.sleep(0)
+        for row in x:
+            row.sum()
+        return super().forward(x)
+
+
+class Wrapper(torch.nn.Module):
+    """A module that calls training_step, as DDP does under Lightning."""
+
+    def forward(self):
+        self.training_step()
+
+    def training_step(self):
+        zlib.crc32(b"")
+
+
+MODEL = Model(2, 2)
+
+
+def train():
+    for _ in range(1):
+        MODEL(X).softmax(0).mean().backward()
+        torch.nn.utils.clip_grad_norm_(MODEL.parameters(), 1)
+        torch.matmul(X, X).mean().item()
+        zlib.compress(b"")
+        torch.save(X, io.BytesIO())
+
+
+def validate():
+    MODEL(X)
+
+
+def debug():
+    with torch.autograd.set_detect_anomaly(True):
+        MODEL(X)
+
+
+@pytest.mark.parametrize(
+    ("native", "function", "activity", "owner", "call"),
+    [
+        ("linear", train, "operator", "Model.forward", "torch.Linear.forward"),
+        ("sleep", train, "model_call", "Model.forward", "time.sleep"),
+        ("softmax", train, "operator", "train", ""),
+        ("matmul", train, "operator", "train", ""),
+        ("item", train, "operator", "train", ""),
+        ("run_backward", train, "operator", "train", "torch.Tensor.backward"),
+        ("compress", train, "script", "train", "zlib.compress"),
+        ("dump", train, "script", "train", "torch.save"),
+        ("crc32", Wrapper(), "script", "Wrapper.training_step", "zlib.crc32"),
+        ("linear", validate, "script", "validate", ""),
+        ("reverse", debug, "anomaly_detection", "Model.forward", "torch.Linear.forward"),
+    ],
+)
+def test_stack_names_the_users_line_and_what_it_does(native, function, activity, owner, call):
+    reading = stack_rules.read(stack_in(native, function), is_between=True)
+    assert (reading.activity, reading.location.function, reading.call) == (activity, owner, call)
+    assert reading.location.file.endswith("test_stack_samples.py")
+
+
+@pytest.mark.parametrize(
+    ("native", "in_python", "activity"),
+    [
+        ("sum", 1, "operator"),
+        ("sum", 4, "python_loop"),
+        ("matmul", 4, "operator"),  # The training loop itself is no loop over tiny operators.
+        ("matmul", 9, "python_loop"),
+        ("run_backward", 9, "operator"),
+    ],
+)
+def test_busy_interpreter_tells_tiny_operators_from_large_ones(native, in_python, activity):
+    totals = SampleTotals(100)
+    totals.add(STEP, STEP, [Sample(1.5, 1.5, 1, stack_in("run_backward", train), "backward")], ())
+    totals.take()
+    stack = stack_in(native, train)
+    totals.add(STEP, STEP, [Sample(1.5, 1.5, 1, stack, "forward", n < in_python) for n in range(10)], ())
+    assert [(line.part, line.activity) for line in totals.take().lines] == [("step", activity)]
+
+
+def test_samples_get_the_part_of_the_step_in_which_they_were_due():
+    stack = stack_in("compress", train)
+    moments = [(0.1, "data"), (0.5, "other"), (1.2, "forward"), (1.5, "other"), (1.9, "wait")]
+    totals = SampleTotals(100)
+    totals.add(STEP, STEP, [Sample(due, due, 1, stack, phase) for due, phase in moments], [(1.1, 1.3)])
+    assert [line.part for line in totals.take().lines] == ["data", "between", "collection", "step", "wait"]
+
+
+def test_deep_recursion_keeps_its_innermost_line():
+    def descend(depth):
+        return descend(depth - 1) if depth else zlib.crc32(b"")
+
+    frames = stack_rules.read(stack_in("crc32", lambda: descend(800))).frames
+    assert (len(frames), frames[-1]) == (MAX_DEPTH, "zlib.crc32")
+
+
+def test_sampler_is_bounded_keeps_the_scripts_random_state_and_fails_alone(monkeypatch, caplog):
+    monkeypatch.setattr(stack_sampler, "MAX_SAMPLES", 4)
+    monkeypatch.setattr(stack_sampler, "MEAN_SECONDS", 0.001)
+    stacks = iter(9 * [stack_in("compress", train)])
+    monkeypatch.setattr(StackReader, "read", lambda _: next(stacks))
+    state = random.getstate()
+    sampler = StackSampler(PhaseClock())
+    sampler.step_ended(1)
+    eventually(lambda: "stacks are no longer sampled" in caplog.text)
+    samples = sampler.take(time.perf_counter())
+    assert len(samples) < 4
+    assert sum(sample.seconds for sample in samples) >= 0.009
+    assert random.getstate() == state
+
+
+class Blocked(torch.utils.data.Dataset):
+    def __init__(self, flag):
+        self.flag = flag
+
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, index):
+        while not self.flag.exists():
+            time.sleep(0.01)
+        return index
+
+
+def test_loaders_process_answers_with_its_stack(tmp_path):
+    loaders = LoaderSamples()
+    loaders.watch()
+    batches = iter(torch.utils.data.DataLoader(Blocked(tmp_path / "go"), num_workers=1, multiprocessing_context="fork"))
+    eventually(lambda: any(site.function == "Blocked.__getitem__" for site in loaders.stack()))
+    (tmp_path / "go").touch()
+    assert (len(list(batches)), loaders.processes, loaders.is_persistent) == (1, 1, False)
+
+
+def test_reported_names_become_short_printable_text():
+    name = "\x1b[2J\udc80" * 1000
+    sent = Samples(1, 1.0, {Line(Part.STEP, Activity.SCRIPT, Location(name, 7, name), name): 1.0}, {(name,): 1.0})
+    received = msgspec.json.decode(msgspec.json.encode(ReportedSamples.of(sent)), type=ReportedSamples).samples()
+    [line], [stack] = received.lines, received.stacks
+    for text in (line.location.file, line.location.function, line.call, *stack):
+        assert (text.isprintable(), len(text)) == (True, NAME_LENGTH)
