@@ -1,5 +1,6 @@
 """One step as a worker reports it. Every field is validated before it reaches the log, the live page or a total."""
 
+from itertools import repeat
 from typing import Annotated
 
 import msgspec
@@ -42,6 +43,8 @@ class ReportedStep(Message, frozen=True):
 
     def sanitized(self) -> "ReportedStep":
         """Return this step with only the known phases, and with a short, printable reason."""
+        if not (self.reason or self.paused or self.phases.keys() - PHASES):
+            return self
         phases = {phase: self.phases[phase] for phase in PHASES if phase in self.phases}
         paused = {phase: self.paused[phase] for phase in (*PHASES, BETWEEN) if phase in self.paused}
         reason = printable(self.reason, REASON_LENGTH)
@@ -57,10 +60,12 @@ class ReportedStep(Message, frozen=True):
                 collection += seconds
         data = phases.get("data", 0.0)
         between = phases[BETWEEN] + phases.get("checkpoint", 0.0)
-        link = sum(phases.get(phase, 0.0) for phase in LINK)
+        link = sum(map(phases.get, LINK, repeat(0.0)))
         wait = phases.get("wait", 0.0)
         compute = max(SHORTEST_SECONDS, self.wall - data - collection - between - link - wait)
         values = (compute, data, collection, between, link, wait, self.size, self.server)
+        if min(values) >= 0 and max(values) <= LONGEST_SECONDS:
+            return Work(*values)
         return Work(*(min(max(0.0, value), LONGEST_SECONDS) for value in values))
 
 

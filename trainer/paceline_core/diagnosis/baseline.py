@@ -32,11 +32,11 @@ class StageBaseline:
 
     def learn(self, step: Mapping[int, Work]) -> None:
         """Take one more step into account."""
-        size = statistics.fmean(work.size for work in step.values())
-        compute = statistics.fmean(work.compute for work in step.values())
-        products = sum((work.size - size) * (work.compute - compute) for work in step.values())
+        size = sum([work.size for work in step.values()]) / len(step)
+        compute = sum([work.compute for work in step.values()]) / len(step)
+        products = sum([(work.size - size) * (work.compute - compute) for work in step.values()])
         self._products = SIZE_DECAY * self._products + products
-        self._squares = SIZE_DECAY * self._squares + sum((work.size - size) ** 2 for work in step.values())
+        self._squares = SIZE_DECAY * self._squares + sum([(work.size - size) ** 2 for work in step.values()])
         self._steps += 1
         weight = 1 / min(self._steps, SPEED_STEPS)
         for worker, effect in self.size_effects(step).items():
@@ -46,8 +46,8 @@ class StageBaseline:
 
     def size_effects(self, step: Mapping[int, Work]) -> dict[int, float]:
         """Return how much longer each worker computed because its input was larger than the step's average."""
-        size = statistics.fmean(work.size for work in step.values())
-        if size <= 0 or self._squares <= 0:
+        size = sum([work.size for work in step.values()]) / len(step) if self._squares > 0 else 0.0
+        if size <= 0:
             return dict.fromkeys(step, 0.0)
         steepest = MAX_GROWTH * statistics.fmean(work.compute for work in step.values()) / size
         slope = min(max(0.0, self._products / self._squares), steepest)
@@ -79,4 +79,4 @@ class Baseline:
     @property
     def between(self) -> float:
         """Return the time between steps that is part of the script's routine: that of at least every fourth step."""
-        return -lower_quartile(-seconds for seconds in self._between)
+        return sorted(self._between)[-1 - (len(self._between) - 1) // 4]

@@ -61,7 +61,7 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
         excess[cause] = [value - least for value in values]
     late = [sum(parts, 0.0) for parts in zip(*excess.values(), strict=True)]
     if in_lockstep:
-        seconds = statistics.fmean(work.wall for work in works)
+        seconds = sum([work.wall for work in works]) / len(works)
         costs = _shares_of_delay(late)
         exchange = link + seconds - max(work.own for work in works)
     else:
@@ -72,7 +72,7 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
         shared[Cause.SERVER] = min(max(0.0, exchange), statistics.median(work.server for work in works))
         shared[Cause.COMMUNICATION] = exchange - shared[Cause.SERVER]
     routine = {Cause.COMPUTE: compute, Cause.BETWEEN_STEPS: between}
-    size = statistics.fmean(work.size for work in works)
+    size = sum([work.size for work in works]) / len(works)
     return StepLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size)
 
 
@@ -90,7 +90,7 @@ def _compute_excess(
         batches += effects.values()
         speeds += [seconds - healthy for seconds in computes.values()]
         usual += [healthy] * len(step)
-    ideal = statistics.fmean(usual)
+    ideal = sum(usual) / len(usual)
     heavy = [seconds - ideal if len(stages) > 1 else 0.0 for seconds in usual]
     return {Cause.COMPUTE: speeds, Cause.UNEVEN_BATCHES: batches, Cause.UNEVEN_STAGES: heavy}, ideal
 
@@ -113,10 +113,13 @@ def _shares_of_delay(late: list[float]) -> list[float]:
 
 def _by_cause(costs: list[float], excess: Mapping[Cause, list[float]]) -> dict[Cause, list[float]]:
     """Divide each worker's cost among the causes that made it late, in proportion to their excess."""
-    positive = {cause: [value if value > 0 else 0.0 for value in values] for cause, values in excess.items()}
-    totals = map(sum, zip(*positive.values(), strict=True))
-    factors = [cost / total if total else 0.0 for cost, total in zip(costs, totals, strict=True)]
-    return {cause: list(map(operator.mul, values, factors)) for cause, values in positive.items()}
+    lost = {cause: [0.0] * len(costs) for cause in excess}
+    for index, (cost, values) in enumerate(zip(costs, zip(*excess.values(), strict=True), strict=True)):
+        total = sum([value for value in values if value > 0]) if cost else 0.0
+        for own, value in zip(lost.values(), values, strict=True) if total else ():
+            if value > 0:
+                own[index] = value * cost / total
+    return lost
 
 
 @dataclass
@@ -140,6 +143,8 @@ class Losses:
     def add(self, step: StepLosses) -> None:
         """Add a step."""
         for cause, values in step.excess.items():
+            if not any(values):
+                continue
             excess, squares, lost = self.excess[cause], self.squares[cause], self.lost[cause]
             for worker, value, cost in zip(step.workers, values, step.lost[cause], strict=True):
                 if value:

@@ -21,6 +21,7 @@ from paceline_core.knobs import Knobs
 
 STALE_UPDATES = 1.0  # The smallest difference that counts.
 AS_SLOW = 0.9  # The straggler keeps that role while it costs this share of what the worst worker does.
+ENTRIES_AT_ONCE = 16  # Steps of single workers that are analyzed before other threads get a turn.
 SHOWN_LINES = 30
 MAKES_WAIT = "makes the others wait"
 SLOW = "slow"
@@ -48,9 +49,10 @@ class Diagnosis:
         with self._lock:
             if facts is not None:
                 self._facts[worker] = facts
-            for step in steps:
+            for count, step in enumerate(steps):
                 if step.is_typical:
                     self._analysis.add(step.number, step.work)
+                if count * len(self._facts) % ENTRIES_AT_ONCE < len(self._facts):
                     time.sleep(0)  # A report may hold hundreds of steps, and updates need the GIL.
 
     def add_samples(self, worker: int, sampled: Samples) -> None:

@@ -2,6 +2,8 @@
 
 import os
 from collections.abc import Sequence
+from itertools import repeat
+from operator import attrgetter
 from pathlib import Path
 
 from paceline.files import private_writing
@@ -10,6 +12,7 @@ from paceline.telemetry.reported_step import ReportedStep
 from paceline_core.attribution import PHASES
 
 COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "staleness", "accepted", "reason")
+FIELDS = attrgetter(*COLUMNS[1:])
 FILE = "steps.csv"
 LAST_BYTES = 16 << 20  # The size of the file's tail that is searched first for each worker's latest step.
 RECENT_BYTES = 16 << 20  # The tail that a report in a cluster keeps: about 100,000 rows.
@@ -35,7 +38,7 @@ class StepLog:
         """Append the rows that a worker has reported."""
         if self._file:
             self._file.write_rows(
-                [worker, *(getattr(row, c) for c in COLUMNS[1:]), *(row.phases.get(p, 0.0) for p in PHASES)]
+                [worker, *FIELDS(row), *map(row.phases.get, PHASES, repeat(0.0))]
                 for row in rows
                 if row.step > self.reached.get(worker, 0)
             )

@@ -1,9 +1,11 @@
 """Per-worker statistics: recent steps and the outcomes of its gradients."""
 
+import operator
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 from typing import Any
 
 from paceline.telemetry.reported_step import ReportedStep
@@ -42,13 +44,13 @@ class RecentSteps:
 
     def add(self, row: ReportedStep) -> None:
         """Add a step, and forget the oldest one beyond the limit."""
-        step = (row.wall, row.latency, *(row.phases.get(phase, 0.0) for phase in PHASES))
+        step = (row.wall, row.latency, *map(row.phases.get, PHASES, repeat(0.0)))
         step += (row.between, sum(row.paused.values()), row.size, row.samples)
         self._steps.append(step)
-        self._sums = [a + b for a, b in zip(self._sums, step, strict=True)]
+        self._sums = list(map(operator.add, self._sums, step))
         if len(self._steps) > self._limit:
             oldest = self._steps.popleft()
-            self._sums = [a - b for a, b in zip(self._sums, oldest, strict=True)]
+            self._sums = list(map(operator.sub, self._sums, oldest))
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, in seconds."""

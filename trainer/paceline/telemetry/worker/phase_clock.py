@@ -77,8 +77,10 @@ class Step(NamedTuple):
     def phases(self) -> dict[str, float]:
         """Return the seconds in each phase."""
         out: dict[str, float] = {}
-        for (phase, begin), (_, end) in zip(self.marks, [*self.marks[1:], ("", self.end)], strict=True):
+        phase, begin = self.marks[0]
+        for following, end in (*self.marks[1:], ("", self.end)):
             out[phase] = out.get(phase, 0.0) + end - begin
+            phase, begin = following, end
         return out
 
     def intervals(self) -> list[tuple[str, float, float]]:
@@ -213,6 +215,11 @@ class PhaseClock:
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()
+        if at is None and self._timeline is None and not self.waited:  # This runs several times in each step.
+            self.phase = phase
+            self._since = now
+            self._marks.append((phase, now))
+            return
         if self.waited:
             self._add("wait", max(self._since, now - self.waited), now)
             self.waited = 0.0

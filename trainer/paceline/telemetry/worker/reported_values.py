@@ -84,7 +84,8 @@ def _number(value: Any) -> tuple[Any, str]:
 def _from_tensor(value: torch.Tensor) -> tuple[Any, str]:
     if value.numel() != 1:
         return None, f"is a tensor of {value.numel()} elements"
-    if not all(placement.is_replicate() for placement in getattr(value, "placements", ())):
+    placements = () if type(value) is torch.Tensor else getattr(value, "placements", ())
+    if placements and not all(placement.is_replicate() for placement in placements):
         return None, "is a DTensor of which this worker has only a part (call its full_tensor() on all workers)"
     if value.is_cpu and value.dtype in PLAIN and value.layout is torch.strided:
         return float(value.item()), ""

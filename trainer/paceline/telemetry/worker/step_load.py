@@ -8,6 +8,8 @@ import torch
 
 MAX_DEPTH = 4
 MAX_ITEMS = 256  # Of one list or mapping.
+SEQUENCES = (tuple, list)
+CONTAINERS = (tuple, list, dict, Mapping)  # The check for an abstract class is slow, so it comes last.
 
 
 def samples_in(batch: Any) -> int:
@@ -27,10 +29,11 @@ def elements_in(value: Any, depth: int = MAX_DEPTH) -> int:
     if isinstance(value, torch.Tensor):
         count = value.numel()
         return count if type(count) is int else 0  # A tracer's counts are symbolic.
-    if depth and isinstance(value, Mapping | tuple | list):
-        items = value.values() if isinstance(value, Mapping) else value
-        return sum(elements_in(item, depth - 1) for item in islice(items, MAX_ITEMS))
-    return 0
+    count = 0
+    if depth and isinstance(value, CONTAINERS):
+        for item in islice(value if isinstance(value, SEQUENCES) else value.values(), MAX_ITEMS):
+            count += elements_in(item, depth - 1)
+    return count
 
 
 class StepLoad:
