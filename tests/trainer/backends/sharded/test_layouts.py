@@ -21,14 +21,13 @@ LAYOUTS = sharded.LAYOUTS[1:]
 SETTINGS = {"checkpoint": {"everySteps": 4, "keep": 3}, "gradients": {"maxNorm": 0.2, "timeoutSeconds": 60}}
 FIRST_CHECKPOINT = "checkpoints/step-000000004"
 KILL_WHILE_SAVING = """
-from paceline.checkpoint.shards import Chunks
+from paceline.checkpoint.storage.checkpoint_folder import Folder
 at_step(7, lambda _: wait_for_a_checkpoint())
-def save(self, path, original=Chunks.save):
-    original(self, path)
-    if "step-000000008" in str(path) and "optimizer" in path.name and is_first_time():
-        os.truncate(path, 100)
-        send(signal.SIGKILL)
-Chunks.save = save
+def write(self, name, content, advance, original=Folder.write):
+    if self.name == "step-000000008" and "optimizer" in name and is_first_time():
+        advance = lambda _: send(signal.SIGKILL)
+    return original(self, name, content, advance)
+Folder.write = write
 at_step(10, lambda _: is_first_time() and time.sleep(60))
 """
 KILL_WHILE_LOADING = """
