@@ -18,6 +18,8 @@ PROGRAMS = {
     "interrupt": "import os, time; os.kill(os.getpid(), 2); time.sleep(60)",
     "shutdown": "import atexit, threading; atexit.register(print, 'exit'); threading.Timer(0.1, print, 'a').start()",
     "unflushed output": "print('buffered', end='')",
+    "unclosed file": "file = open(1, 'w', closefd=False); file.write('buffered')",
+    "destructor": "import os\nclass Last:\n    def __del__(self, write=os.write): write(1, b'end')\nlast = Last()",
     "identity": "import os, sys; print(__name__, __file__, sys.argv, sys.path[0], os.getcwd(), os.getppid())",
     "session and umask": "import os; print(os.getsid(0) == os.getpid(), os.umask(0))",
     "environment": "import os; print(os.environ['NAME'], b'NAME=value' in open('/proc/self/environ', 'rb').read())",
@@ -31,10 +33,11 @@ def outcome(popen, arguments, **options):
         return *process.communicate("typed\n", timeout=120), process.returncode
 
 
+@pytest.mark.parametrize("comment", ["", "# import transformers"], ids=["no layer", "all layers"])
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_fork_behaves_like_a_new_interpreter(tmp_path, name):
+def test_fork_behaves_like_a_new_interpreter(tmp_path, name, comment):
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    (tmp_path / "script.py").write_text(PROGRAMS[name])
+    (tmp_path / "script.py").write_text(f"{PROGRAMS[name]}\n{comment}")
     with (tmp_path / "script.py").open() as passed:
         options = {"cwd": tmp_path, "env": os.environ | {"NAME": "value"}, "umask": 0o027}
         options |= {"start_new_session": True, "pass_fds": [passed.fileno()]}
@@ -47,6 +50,24 @@ def test_fork_behaves_like_a_new_interpreter(tmp_path, name):
 )
 def test_startup_variables_force_a_new_interpreter(variables, forked):
     assert outcome(subprocess.Popen, ["-c", IS_FORKED], env=os.environ | variables) == (f"{forked}\n", "", 0)
+
+
+@pytest.mark.parametrize(
+    ("source", "variables", "inherited"),
+    [
+        ("import torch", {}, ""),
+        ("fully_shard(model)", {}, "sympy"),
+        ("import os, lightning", {}, "sympy sklearn transformers"),
+        ("import transformers", {"HF_HOME": "elsewhere"}, ""),
+    ],
+)
+def test_fork_inherits_the_libraries_that_its_files_name(tmp_path, source, variables, inherited):
+    (tmp_path / "training.yaml").write_text("command: [python, train.py]")
+    (tmp_path / "train.py").write_text("import task")
+    (tmp_path / "task.py").write_text(source)
+    names = ["sympy", "sklearn", "transformers", "lightning", "torchmetrics", "torch.distributed.pipelining"]
+    arguments = ["-c", f"import sys; print(*filter(sys.modules.get, {names}))", "training.yaml"]
+    assert outcome(subprocess.Popen, arguments, cwd=tmp_path, env=os.environ | variables) == (f"{inherited}\n", "", 0)
 
 
 @pytest.mark.real_start

@@ -23,6 +23,7 @@ from pathlib import Path
 
 PRELOADED = (
     "cryptography.x509",
+    "cryptography.hazmat.backends.openssl.backend",
     "encodings.idna",
     "numpy.random",
     "rich.table",
@@ -34,13 +35,15 @@ PRELOADED = (
     "paceline.cli.checkpoint_command",
     "paceline.worker.training",
 )
+# Prefixes of the modules that may hold a script's objects.
+TORN_DOWN = ("__", "paceline", "torch.distributed.distributed_c10d", "torch.nn.modules.module", "torch.optim.optimizer")
 MAX_DESCRIPTORS = 32
 BASE_PATH = list(sys.path)
 BASE_ENVIRONMENT = dict(os.environ)
 
 gc.disable()
 sys.path[:0] = [str(Path(__file__).parents[2])]
-from tests.support import forking  # noqa: E402
+from tests.support import fork_layers, forking  # noqa: E402
 
 sys.path[0] = forking.STARTUP_FOLDER
 import numpy  # noqa: E402
@@ -53,28 +56,81 @@ def preload() -> None:
     paceline_deferred_compiler.defer()
     for name in PRELOADED:
         importlib.import_module(name)
-    for name in ("tests", "tests.support", "tests.support.forking", "tests.support.simulated_device"):
+    for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
         del sys.modules[name]
     gc.freeze()
     gc.enable()
+
+
+def preload_layer(layer: fork_layers.Layer) -> None:
+    """Import a layer's modules in a new template."""
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # Forking is safe only without other threads.
+    gc.disable()
+    for name in layer.modules:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+    skip_torch_teardown()
+
+
+class KeptModules:
+    """The preloaded modules of other projects, which Python's shutdown does not take apart.
+
+    Freeing their objects would copy most of the template's pages. The script's modules, Paceline's and those in
+    `TORN_DOWN` end as usual, so files are flushed and process groups are destroyed.
+    """
+
+    def __init__(self) -> None:
+        self._modules = {
+            name: module
+            for name, module in sys.modules.items()
+            if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith(TORN_DOWN)
+        }
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._modules))
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing():
+            return
+        if "triton" in sys.modules:  # Its bindings would list the kept objects as leaks, on the C library's stderr.
+            libc = ctypes.CDLL(None)
+            libc.fopen.restype = ctypes.c_void_p
+            ctypes.c_void_p.in_dll(libc, "stderr").value = libc.fopen(b"/dev/null", b"w")
+        for name in self._modules:
+            sys.modules.pop(name, None)
 
 
 def skip_torch_teardown() -> None:
     """Exit without unregistering torch's operators, which costs 0.35 s of CPU. Python still shuts down normally."""
     for finalizer in weakref.finalize._registry:
         finalizer.atexit = False
+    # Python drops this attribute just before the modules, when no daemon thread can import one of them again.
+    sys.__interactivehook__ = KeptModules()
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):  # glibc runs the last handler first, before the C++ destructors.
         libc.on_exit(libc._exit, None)
 
 
-def serve(connection: socket.socket) -> forking.ForkRequest:
-    """Fork for each request until the connection closes. Return only in a forked process, once it is set up."""
+def serve(connection: socket.socket, layers: int = 0) -> forking.ForkRequest:
+    """Fork for each request until the connection closes. Return only in a forked process, once it is set up.
+
+    This template has imported `layers` layers. It passes a request for more to the template of the next layer.
+    """
+    next_template = None
     while True:
         message, descriptors, _, _ = socket.recv_fds(connection, forking.MAX_MESSAGE_BYTES, MAX_DESCRIPTORS)
         if not message:
             os._exit(0)
         request = forking.ForkRequest(**json.loads(message))
+        if request.layers > layers:
+            if next_template is None:
+                next_template, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+                if os.fork() == 0:
+                    close_all_but([0, 1, 2, theirs.fileno()], connection, next_template)
+                    preload_layer(fork_layers.LAYERS[layers])
+                    return serve(theirs, layers + 1)
+                theirs.close()
+            connection.send(forward(next_template, message, descriptors))
+            continue
         report_read, report_write = os.pipe()
         adopted_read, adopted_write = os.pipe()
         middle = os.fork()
@@ -82,6 +138,8 @@ def serve(connection: socket.socket) -> forking.ForkRequest:
             if os.fork():
                 os._exit(0)
             connection.close()
+            if next_template is not None:
+                next_template.close()
             os.close(adopted_write)
             os.read(adopted_read, 1)  # Wait until the caller is the parent.
             return become(request, descriptors, report_write)
@@ -90,6 +148,18 @@ def serve(connection: socket.socket) -> forking.ForkRequest:
             os.close(descriptor)
         with open(report_read, "rb") as report:
             connection.send(report.read())  # The pipe closes when the process is set up, or has died.
+
+
+def forward(template: socket.socket, message: bytes, descriptors: list[int]) -> bytes:
+    """Return another template's answer to the request, which is empty if that template has died."""
+    try:
+        socket.send_fds(template, [message], descriptors)
+        return template.recv(32)
+    except ConnectionError:
+        return b""
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
 
 
 def become(request: forking.ForkRequest, descriptors: list[int], report: int) -> forking.ForkRequest:

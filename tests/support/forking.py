@@ -16,12 +16,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from paceline import startup
-from tests.support import simulated_device
+from tests.support import fork_layers, simulated_device
 
 PR_SET_CHILD_SUBREAPER = 36
 MAX_MESSAGE_BYTES = 100_000
@@ -60,6 +60,7 @@ class ForkRequest:
     new_session: bool
     process_group: int
     ignored_signals: list[int]
+    layers: int = 0  # The process inherits at least this many of `fork_layers.LAYERS`.
 
 
 class Template:
@@ -178,7 +179,8 @@ class SpawnedTemplate(Template):
                     pass_fds=[self._theirs.fileno()],
                     process_group=0,
                 )
-        return super()._exchange(request, descriptors)
+        layers = fork_layers.count_needed(request.arguments, request.cwd, request.environment, self._environment)
+        return super()._exchange(replace(request, layers=layers), descriptors)
 
     def close(self) -> None:
         self._connection.close()
