@@ -21,10 +21,11 @@ def clock() -> Iterator[list[float]]:
     """Install `ShortCollections` for one test and yield its fake clock."""
     now = [0.0]
     short = ShortCollections(lambda: now[0])
+    gc.unfreeze()  # The collected tests are frozen.
     gc.callbacks.append(short)
     yield now
     gc.callbacks.remove(short)
-    gc.unfreeze()
+    gc.freeze()
 
 
 def test_survivors_of_a_collection_are_frozen_for_an_hour(clock: list[float]) -> None:
