@@ -231,7 +231,8 @@ def test_run_folder_is_private_but_script_files_are_not(strategy: str, tmp_path:
     ]
     file = write(tmp_path, SCRIPT, data)
     done = subprocess.run(
-        ["sh", "-c", 'umask 022; exec "$@"', "sh", *command(file, tmp_path / "run")],
+        command(file, tmp_path / "run"),
+        umask=0o022,
         cwd=tmp_path,
         env=environment(),
         stdout=subprocess.PIPE,
