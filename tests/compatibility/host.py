@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 
 import paceline
 from tests.compatibility.table import PRELUDE
+from tests.support.web_shutdown import shutdown_at_once
 
 
 class Left(BaseException):
@@ -61,7 +62,7 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
     if error is None and training is not None:
         try:
             training._end()
-            training._web.shutdown()
+            shutdown_at_once(training._web)
             training._web.server_close()
         except Exception as problem:
             error = f"{type(problem).__name__}: {problem}"

@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from paceline.telemetry import http_pages
 from tests.compatibility.rows import ROWS
 from tests.compatibility.rows.tables import TABLES
 from tests.compatibility.runner import Hosts, Ran, Weights
 from tests.compatibility.table import MODES, SERVERS, Row
+from tests.support.web_shutdown import shutdown_at_once
 
 pytestmark = pytest.mark.slow
 # The simulated device lacks these kernels.
@@ -32,6 +34,11 @@ def device_cells(modes):
         for mode in modes
         if row.name not in NOT_SIMULATED and (row.name, mode) != REPORTED_BY_COORDINATOR
     ]
+
+
+@pytest.fixture(autouse=True)
+def _servers_stop_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_pages.Server, "shutdown", shutdown_at_once)
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from paceline.control.collectives.json_values import decode, encode
 from paceline.control.collectives.store_client import StoreClient
 from paceline.control.key_value_store import COMPARISONS, KEY_BYTES, Comparisons, Keys
 from paceline.control.membership import Membership
+from paceline.telemetry import http_pages
 from paceline.telemetry.server.same_loss import MAX_OPEN, STEPS, SameLoss
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
@@ -31,6 +32,7 @@ from tests.support.inprocess import Cutting, Served, end_at_once
 from tests.support.runs import eventually
 from tests.support.trainer import ring
 from tests.support.trainer.messages import reported_step
+from tests.support.web_shutdown import shutdown_at_once
 
 pytestmark = pytest.mark.slow
 
@@ -89,7 +91,8 @@ class Common:
 
 
 @pytest.fixture(params=MODES)
-def common(request: pytest.FixtureRequest) -> Iterator[Common]:
+def common(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Common]:
+    monkeypatch.setattr(http_pages.Server, "shutdown", shutdown_at_once)
     cluster = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])
     yield cluster
     cluster.close()
