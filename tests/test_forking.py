@@ -56,7 +56,7 @@ def test_startup_variables_force_a_new_interpreter(variables, forked):
     ("source", "variables", "inherited"),
     [
         ("import torch", {}, ""),
-        ("fully_shard(model)", {}, "sympy"),
+        ("fully_shard(model)", {"TORCHINDUCTOR_CACHE_DIR": "cache"}, "sympy"),  # torch sets it in pytest's process.
         ("import os, lightning", {}, "sympy sklearn transformers"),
         ("import transformers", {"HF_HOME": "elsewhere"}, ""),
     ],

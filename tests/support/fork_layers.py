@@ -28,7 +28,7 @@ LAYERS = (
     Layer(
         ("torch._dynamo.eval_frame", "torch.distributed.fsdp", "torch.distributed.checkpoint.state_dict"),
         r"DistributedDataParallel|fully_shard|torch\.distributed\.tensor",
-        ("TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_"),
+        ("TORCHDYNAMO_",),
     ),
     Layer(
         ("scipy.signal", "sklearn.datasets", "sklearn.metrics", "sklearn.model_selection"),
@@ -37,7 +37,7 @@ LAYERS = (
     Layer(
         ("transformers.trainer",),
         r"(import|from) ([\w.]+, )*(accelerate|lightning|peft|torchmetrics|transformers)|paceline\.integrations",
-        ("HF_", "TRANSFORMERS_", "ACCELERATE_", "HOME", "XDG_"),
+        ("HF_", "TRANSFORMERS_", "HOME", "XDG_"),
     ),
 )
 
