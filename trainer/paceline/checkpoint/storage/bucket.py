@@ -23,7 +23,8 @@ from paceline.files.content import PIECE, Content, Piece
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
 
 URL = re.compile(r"((?:s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*)(?:/([^?#@]*))?")
-CONNECTIONS = 16  # Per file. One connection to S3 carries 85 to 90 MB/s, according to its performance guide.
+CONNECTIONS = 32  # Per file. One connection to S3 carries 85 to 90 MB/s, according to its performance guide.
+RANGE_BYTES = 2 << 20  # Per download request. Each connection keeps one in memory.
 
 
 @dataclass(frozen=True)
@@ -146,7 +147,7 @@ class ObjectFolder:
 
     def pieces(self, name: str, size: int) -> Iterator[bytes]:
         """Yield an object's bytes in pieces. Raises FileNotFoundError if it is gone."""
-        return self._bucket().pieces(self._key(name), size, PIECE, CONNECTIONS)
+        return self._bucket().pieces(self._key(name), size, RANGE_BYTES, CONNECTIONS)
 
     def read(self, name: str, most: int) -> bytes | None:
         """Return an object's bytes, or None if it does not exist. Raises ValueError if it exceeds `most` bytes."""

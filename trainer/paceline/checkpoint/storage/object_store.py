@@ -80,7 +80,7 @@ class ObjectStore:
                 obstore.put(self._store, key, iter(pieces()), chunk_size=piece, max_concurrency=connections)
             except BaseError as error:
                 if store_errors.has_timed_out(str(error)) and time.monotonic() - began >= REQUEST_SECONDS:
-                    connections = max(1, connections // 4)
+                    connections = max(1, connections // 8)
                 raise
 
         self._do(key, put)
