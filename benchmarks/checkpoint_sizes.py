@@ -22,7 +22,7 @@ from benchmarks.shaped_models import gpt_2
 from tests.support import s3
 
 MB = 1e6
-RATES = {"workers": 1 * MB, "dcp": 2 * MB, "memory": 10 * MB}  # Bytes per second and connection.
+RATES = {"workers": 0.25 * MB, "dcp": 1 * MB, "memory": 10 * MB}  # Bytes per second and connection.
 CONNECTOR = Path(__file__).parents[1] / "build/s3torchconnector"
 NO_CONNECTOR = (
     "s3torchconnector is not installed. Run `pip install --target build/s3torchconnector --no-deps "

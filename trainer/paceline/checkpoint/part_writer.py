@@ -30,6 +30,7 @@ from paceline_core.buckets import Slice
 
 LARGE_BYTES = 64 << 20  # Tensors of at least this size are copied in parallel.
 COPYING = 4  # Threads per parallel copy.
+WRITING = 2  # Files that are written at once. One thread hashes each.
 LINKING = 8  # Files that are linked at once. An object store takes seconds to copy one.
 log = logging.getLogger("paceline")
 T = TypeVar("T")
@@ -190,5 +191,8 @@ def write_part(
     links = list(daemon_threads.map_ahead(lambda file: file.link(where), part.frozen, LINKING))
     unlinked = [file for file, link in zip(part.frozen, links, strict=True) if link is None]
     progress.expect(sum(each.nbytes for each in (*contents.values(), *(file.content for file in unlinked))))
-    files += [where.write(name, content, progress.advance) for name, content in contents.items()]
-    return [*files, *filter(None, links), *(file.write(where, progress) for file in unlinked)]
+    files += daemon_threads.map_ahead(
+        lambda name: where.write(name, contents[name], progress.advance), contents, WRITING
+    )
+    files += daemon_threads.map_ahead(lambda file: file.write(where, progress), unlinked, WRITING)
+    return [*files, *filter(None, links)]

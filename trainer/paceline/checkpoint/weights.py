@@ -45,10 +45,10 @@ def first_not_finite(
     Untrained tensors, such as masks, may contain infinities.
     """
     for name, tensor in trained:
-        if _is_real(tensor) and not bool(torch.isfinite(_wide(tensor)).all()):
+        if _is_real(tensor) and not bool(torch.isfinite(_extremes(tensor)).all()):
             return name
     for name, tensor in untrained:
-        if _is_real(tensor) and bool(torch.isnan(_wide(tensor)).any()):
+        if _is_real(tensor) and bool(torch.isnan(_extremes(tensor)).any()):
             return name
     return None
 
@@ -95,6 +95,8 @@ def _is_real(tensor: torch.Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def _wide(tensor: torch.Tensor) -> torch.Tensor:
-    """Convert one-byte dtypes, which do not support `isfinite`, to float32."""
-    return tensor.float() if tensor.element_size() == 1 else tensor
+def _extremes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's least and greatest value, which are NaN if any is. This needs no temporary of its size."""
+    if tensor.is_complex() or not tensor.numel():
+        return tensor
+    return torch.stack(torch.aminmax(tensor.float() if tensor.element_size() == 1 else tensor))

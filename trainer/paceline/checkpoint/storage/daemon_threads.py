@@ -18,12 +18,16 @@ T = TypeVar("T")
 def map_ahead(function: Callable[[S], T], items: Iterable[S], threads: int) -> Iterator[T]:
     """Yield the result for each item in order, with this many calls running or waiting to be consumed."""
     pending: deque[Future[T]] = deque()
-    for item in items:
-        pending.append(_submit(partial(function, item)))
-        if len(pending) == threads:
+    try:
+        for item in items:
+            pending.append(_submit(partial(function, item)))
+            if len(pending) == threads:
+                yield _wait_for_result(pending.popleft())
+        while pending:
             yield _wait_for_result(pending.popleft())
-    while pending:
-        yield _wait_for_result(pending.popleft())
+    except Exception:
+        wait(pending)  # The caller may clean up after them.
+        raise
 
 
 def interruptible(request: Callable[[], T]) -> T:
