@@ -103,6 +103,7 @@ class StepMetrics:
         self._gradient_bytes = gradient_bytes
         self._traffic = (0, 0)
         self._pauses = collector_pauses.of_process()
+        self._pauses.follow(device)
         self._reported = 0  # Steps.
 
     def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
@@ -119,7 +120,10 @@ class StepMetrics:
                 samples = sampler.take(row.queued.end)
                 if index >= warm_up:
                     totals.add(row.queued, row.step, samples, pauses)
-        return [_report_row(row, pauses, is_warm_up=index < warm_up) for index, row in enumerate(rows)]
+        return [
+            _report_row(row, self._pauses.while_idle(row.queued, row.step, pauses), is_warm_up=index < warm_up)
+            for index, row in enumerate(rows)
+        ]
 
     def take_samples(self) -> ReportedSamples | None:
         """Return the sampled stacks of the steps since the last call."""
