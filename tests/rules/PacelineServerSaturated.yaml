@@ -17,11 +17,22 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: ml, training: a, server: "1", severity: warning}
             exp_annotations:
-              summary: "Server 1 of ml/a spends 95% of its time updating parameters, so workers wait for it."
+              summary: "Server 1 of ml/a spends 95% of its time on updates and pulls, so workers wait for it."
               description: >-
                 Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if only one is,
                 check its node.
               runbook_url: docs/runbooks/PacelineServerSaturated.md
+
+  - name: pulls count too
+    interval: 30s
+    input_series:
+      - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x60}
+      - {series: 'paceline_server_apply_seconds_sum{namespace="ml",training="a",server="0"}', values: 0+15x60}
+      - {series: 'paceline_server_pull_seconds_sum{namespace="ml",training="a",server="0"}', values: 0+14x60}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="PacelineServerSaturated",alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{}', value: 1}]
 
   - name: the training finishes after 20 minutes, and its pods stay
     interval: 30s

@@ -383,15 +383,20 @@ groups:
           runbook_url: docs/runbooks/PacelineOuterGainHigh.md
 
       - alert: PacelineServerSaturated
+        # Only servers with embedding tables have pulls.
         expr: |
-          training_server:paceline_apply:ratio5m > 0.9
+          (
+            training_server:paceline_apply:ratio5m
+              + sum by (namespace, training, server) (rate(paceline_server_pull_seconds_sum[5m]))
+            or training_server:paceline_apply:ratio5m
+          ) > 0.9
           and on (namespace, training) training:paceline_active:group
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: >-
             Server {{ $labels.server }} of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} spends
-            {{ $value | humanizePercentage }} of its time updating parameters, so workers wait for it.
+            {{ $value | humanizePercentage }} of its time on updates and pulls, so workers wait for it.
           description: >-
             Compare the servers: if all are busy, raise parameterServer.replicas or their CPU limit; if only one is,
             check its node.

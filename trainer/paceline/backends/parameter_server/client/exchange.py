@@ -114,6 +114,7 @@ class Exchange:
         self._greatest_delay = launch.spec.knobs.greatest_delay
         self._metrics = telemetry.metrics
         self._clock = telemetry.clock
+        self._slowest_servers = telemetry.machine.slowest_servers
         self._injected_delay = telemetry.injected_delay
         gradients = launch.spec.gradients
         self._plan = group.signature.plan(launch.spec.server.replicas, gradients.bucket_bytes)
@@ -235,8 +236,7 @@ class Exchange:
         """Wait for the answers to a push, and install the parameters."""
         found = answers(push.commits)
         self._charge(push.began, found)
-        self.update_seconds = max(answer.outcome.update_seconds for answer in found)
-        self.update_seconds += self.tables.server_seconds if self.tables else 0.0
+        self._find_slowest_server(found)
         if found[0].outcome.reason == NONFINITE:
             report_overflow(self.group.optimizer)
         self._warn_if_ignored(found[0], push)
@@ -438,6 +438,16 @@ class Exchange:
     ) -> list[Commit]:
         self._targets.refresh()
         return self._connections.commit(header, payload, untrained, self._state.pack, rows)
+
+    def _find_slowest_server(self, found: Sequence[PushAnswer]) -> None:
+        """Record which server took the longest for its update and this step's pulls, and how long."""
+        lanes = len(found) // len(self._connections.first_lanes)  # The answers are ordered by server.
+        seconds = [
+            answer.outcome.update_seconds + (self.tables.server_seconds[index // lanes] if self.tables else 0.0)
+            for index, answer in enumerate(found)
+        ]
+        self.update_seconds = max(seconds)
+        self._slowest_servers.append(seconds.index(self.update_seconds) // lanes)
 
     def _charge(self, started: float, found: Sequence[PushAnswer]) -> None:
         """Split the exchange into phases: sending until the last connection has sent, then waiting for all answers."""

@@ -47,15 +47,16 @@ class Pull:
     version: int
     keys: Sequence[Ids]
     rows: Sequence[torch.Tensor]
-    jobs: Sequence[PullJob]
+    jobs: Mapping[int, PullJob]  # By server.
     began: float  # time.perf_counter
     is_measured: bool = False  # Its latency is recorded.
     _on_device: dict[tuple[int, torch.device], torch.Tensor] = field(default_factory=dict)
 
-    def wait(self) -> tuple[float, float]:
-        """Wait for the rows. Return the slowest server's seconds, and the latency. Raises PeerLost."""
-        answers = [job.answer.result() for job in self.jobs] or [(0.0, self.began)]
-        return max(seconds for seconds, _ in answers), max(ended for _, ended in answers) - self.began
+    def wait(self) -> tuple[dict[int, float], float]:
+        """Wait for the rows. Return each server's seconds, and the latency. Raises PeerLost."""
+        answers = {server: job.answer.result() for server, job in self.jobs.items()}
+        last = max((ended for _, ended in answers.values()), default=self.began)
+        return {server: seconds for server, (seconds, _) in answers.items()}, last - self.began
 
     def find(self, bank: int, keys: Ids) -> Ids | None:
         """Return the positions of these rows, or None if one of them was not requested."""
@@ -101,12 +102,12 @@ class RowLayout:
         keys = [wanted.get(number, empty.ids) for number, empty in enumerate(self._no_rows)]
         rows = [Rows(own, self._empty(number, len(own))) for number, own in enumerate(keys)]
         began = time.perf_counter()
-        jobs = []
-        for source, own in zip(sources, self._divided(rows), strict=True):
+        jobs = {}
+        for server, (source, own) in enumerate(zip(sources, self._divided(rows), strict=True)):
             if any(len(each.ids) for each in own):
                 payload = row_codec.encode_pull([each.ids for each in own])
-                jobs.append(PullJob(version, payload, [memory(each.values) for each in own]))
-                source.pull(jobs[-1])
+                jobs[server] = PullJob(version, payload, [memory(each.values) for each in own])
+                source.pull(jobs[server])
         return Pull(version, keys, [each.values for each in rows], jobs, began)
 
     def gradients(self, parts: Sequence[Sequence[Rows]], checks: bool) -> tuple[list[list[memoryview]], int | None]:

@@ -5,7 +5,7 @@ a model that looks up all its tables before it combines them makes one request p
 """
 
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -110,7 +110,7 @@ class TableGroup:
         self.sources: Sequence[RowSource] = ()
         self._version = 0
         self.oldest_version = 0  # Of the rows that this step's gradients come from.
-        self.server_seconds = 0.0  # The time that the slowest servers have spent on this step's pulls.
+        self.server_seconds = Counter[int]()  # The time that each server has spent on this step's pulls.
         self._prefetched: list[Pull] = []  # For this step.
         self._prefetching = deque[Pull](maxlen=MAX_PREFETCHES)  # For the next step.
 
@@ -174,7 +174,8 @@ class TableGroup:
             if not pull.is_measured:
                 pull.is_measured = True
                 self._metrics.observe(metrics.PULL_LATENCY, latency)
-                self.server_seconds += seconds if pull.version == self._version else 0.0
+                if pull.version == self._version:
+                    self.server_seconds.update(seconds)
 
     def prefetch(self, wanted: Mapping[Table, torch.Tensor]) -> None:
         """Start pulling rows for the lookups of the next step."""
@@ -211,7 +212,7 @@ class TableGroup:
     def set_version(self, version: int, keeps_prefetched: bool) -> None:
         """Start the next step. After a rejection it gets fresh rows, or it might be too stale as well."""
         self._version = self.oldest_version = version
-        self.server_seconds = 0.0
+        self.server_seconds.clear()
         self._prefetched = list(self._prefetching) if keeps_prefetched else []
         self._prefetching.clear()
         for table in self.tables:
