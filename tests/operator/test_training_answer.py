@@ -37,6 +37,17 @@ def a_finding(cause, workers, **more):
     return {"cause": cause, "workers": workers, "node": None, "cost": 0.314, "evidence": "e", "advice": "a"} | more
 
 
+@pytest.mark.parametrize("cause", ["script", "settings"])
+def test_longest_location_reaches_the_status_and_replaces_no_worker(cause):
+    location = {"file": "f" * 120, "line": 71, "function": "g" * 120}
+    findings = [a_finding(cause, [1], location=location, evidence="e" * 650), a_finding(cause, [], location="bad")]
+    progress = TrainingProgress.from_status(a_response() | {"findings": findings}, AT)
+    first, second = status_of(Scene().running(), progress)["findings"]
+    assert (first["location"], first["evidence"]) == (location, "e" * 650)
+    assert "location" not in second
+    assert progress.slowest_rank is None
+
+
 def test_findings_reach_the_status_at_a_bounded_size():
     findings = [
         a_finding("compute", list(range(0, 10_000, 2)), node="gpu-7", evidence="\x1b" + "e" * 5000),
@@ -46,7 +57,7 @@ def test_findings_reach_the_status_at_a_bounded_size():
     ]
     progress = TrainingProgress.from_status(a_response() | {"findings": findings}, AT)
     assert status_of(Scene().running(), progress)["findings"] == [
-        a_finding("compute", "5,000 workers", node="gpu-7", cost=0.31, evidence="e" * 299),
+        a_finding("compute", "5,000 workers", node="gpu-7", cost=0.31, evidence="e" * 799),
         {"cause": "uneven_batches", "cost": 0.31, "evidence": "e", "advice": "a"},
     ]
 

@@ -2448,6 +2448,9 @@ spec:
                     - Standard
                     - Aggregated
                     type: string
+                  sampleStacks:
+                    description: 'Sample the workers'' Python stacks, so that findings name lines. Default: true.'
+                    type: boolean
               security:
                 description: Connection security.
                 type: object
@@ -2764,7 +2767,7 @@ spec:
                     cause:
                       type: string
                       description: One of compute, data, send, uneven_batches, uneven_stages, garbage_collection, between_steps,
-                        communication, server, unknown.
+                        script, settings, communication, server, unknown.
                     workers:
                       type: string
                       description: The workers at fault, if particular ones are.
@@ -2774,6 +2777,35 @@ spec:
                     cost:
                       type: number
                       description: The share of the step time that would be saved without this cause.
+                    location:
+                      type: object
+                      description: The line of code that takes the time, if one does.
+                      properties:
+                        file:
+                          type: string
+                          description: Its file.
+                        line:
+                          type: object
+                          description: Its number.
+                          properties:
+                            desired:
+                              type: integer
+                              description: Desired number of pods.
+                            ready:
+                              type: integer
+                              description: Number of pods that are running and ready.
+                            succeeded:
+                              type: integer
+                              description: Number of pods that have succeeded.
+                            failed:
+                              type: integer
+                              description: Number of pods that have failed.
+                            summary:
+                              type: string
+                              description: Ready or succeeded pods, out of the desired number.
+                        function:
+                          type: string
+                          description: Its function.
                     evidence:
                       type: string
                       description: What was measured.

@@ -1,7 +1,7 @@
 """Build the user-facing status: phase, conditions and figures. Pure."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -269,6 +269,8 @@ def _finding(finding: FindingReport) -> Object:
         "evidence": finding.evidence,
         "advice": finding.advice,
     }
+    if finding.location:
+        out["location"] = asdict(finding.location)
     return out | {name: value for name, value in (("workers", finding.workers), ("node", finding.node)) if value}
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from paceline_core import finiteness, modes, shortfalls
 from paceline_core.advice import Advice
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, names
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Location, names
 from paceline_core.goodput import Loss
 from paceline_core.number_ranges import numbers
 from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
@@ -25,6 +25,7 @@ REPORTED = 20  # Maximum number of script-reported values.
 MOVING_COST = 0.15  # The least share of the step time that is worth moving a worker to another node.
 FINDINGS = 3  # Maximum number of findings.
 FINDING_LENGTH = 300  # characters of each text in a finding
+EVIDENCE_LENGTH = 800  # characters; it ends with a file, a function and a call of up to 120 each
 STALL_LENGTH = 1024  # characters; an event holds no more
 NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
@@ -67,6 +68,7 @@ class FindingReport:
     evidence: str
     advice: str
     worst_rank: int | None = None  # A termination message has no ranks.
+    location: Location | None = None
 
 
 @dataclass(frozen=True)
@@ -287,15 +289,27 @@ def _findings(reports: Any) -> tuple[FindingReport, ...]:
         with suppress(*PARSE_ERRORS):
             workers = report["workers"]
             ranks = [_count(worker) for worker in workers[:MAX_DONE]] if isinstance(workers, list) else []
-            texts = [_text(report[name], FINDING_LENGTH) or "" for name in ("workers", "node", "evidence", "advice")]
-            words, node, evidence, advice = texts
+            texts = [_text(report[name], FINDING_LENGTH) or "" for name in ("workers", "node", "advice")]
+            words, node, advice = texts
+            evidence = _text(report["evidence"], EVIDENCE_LENGTH) or ""
+            location = _location(report.get("location"))
             cost = round(_needed(report["cost"], 1), 2)
             worst = report["worst"] if report.get("worst") in ranks else min(ranks, default=None)
             named = names(ranks) if ranks else words
             findings.append(
-                FindingReport(Cause(report["cause"]), named, node, cost, evidence, advice, _count_or_none(worst))
+                FindingReport(
+                    Cause(report["cause"]), named, node, cost, evidence, advice, _count_or_none(worst), location
+                )
             )
     return tuple(findings)
+
+
+def _location(report: Any) -> Location | None:
+    try:
+        file, function = (_text(report[name], FINDING_LENGTH) or "" for name in ("file", "function"))
+        return Location(file, _count(report["line"]), function)
+    except PARSE_ERRORS:
+        return None
 
 
 def _advice(report: Any) -> Advice | None:

@@ -64,6 +64,12 @@ def _figures() -> dict[str, Schema]:
         workers=_of("string", "The workers at fault, if particular ones are."),
         node=_of("string", "The node that all of them run on."),
         cost=_of("number", "The share of the step time that would be saved without this cause."),
+        location=_object(
+            "The line of code that takes the time, if one does.",
+            file=_of("string", "Its file."),
+            line=_count("Its number."),
+            function=_of("string", "Its function."),
+        ),
         evidence=_of("string", "What was measured."),
         advice=_of("string", "What to do."),
     )

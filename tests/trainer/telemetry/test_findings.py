@@ -13,9 +13,12 @@ import torch
 from benchmarks.slowed_scripts import script
 from paceline._torch import compat, loader_hook
 from paceline.backends.native.loaders import TimedLoaders
+from paceline.backends.parameter_server.client.exchange import Exchange
+from paceline.cli import follow
+from paceline.client import TrainingInfo
 from paceline.control import status
 from paceline.control.plane import ControlPlane
-from paceline.telemetry import metrics
+from paceline.telemetry import failure, metrics
 from paceline.telemetry.reported_step import ReportedStep
 from paceline.telemetry.worker import collector_pauses, machine_state
 from paceline.telemetry.worker.phase_clock import Step
@@ -88,6 +91,35 @@ def test_verdict_and_summary_follow_from_the_findings():
 
 
 FAST = {"forward": 0.1, "wait": 0.2}
+
+
+@pytest.mark.parametrize(("letter", "kept"), [("a", 2), ("é", 1)])
+def test_termination_message_keeps_whole_findings(tmp_path, letter, kept):
+    finding = {"location": {"file": letter * 120, "line": 1, "function": letter * 120}, "evidence": letter * 300}
+    path = tmp_path / "message"
+    failure.write_summary({"reported": {}, "findings": [finding] * 2}, str(path))
+    assert path.stat().st_size <= failure.KEPT_BYTES
+    assert json.loads(path.read_text())["summary"]["findings"] == [finding] * kept
+
+
+def test_follow_prints_a_finding_when_it_appears_and_at_the_end(capsys):
+    display = follow._Display()
+    for phase, cost in [("Running", 0.4), ("Running", 0.5), ("Succeeded", 0.6)]:
+        finding = {"cause": "script", "cost": cost, "evidence": "\x1b.py:7", "advice": "Do less."}
+        display.status(TrainingInfo({"status": {"phase": phase, "findings": [finding]}}))
+    shown = [line for line in capsys.readouterr().out.splitlines() if ".py" in line]
+    assert shown == ["?.py:7; it costs 40% of the step time", "?.py:7; it cost 60% of the step time"]
+
+
+@pytest.mark.parametrize(("pulls", "server", "seconds"), [([0, 0], 0, 3), ([1, 4], 1, 5)])
+def test_slowest_server_counts_its_update_and_its_pulls(pulls, server, seconds):
+    connections = SimpleNamespace(first_lanes=range(2))
+    exchange = SimpleNamespace(
+        tables=SimpleNamespace(server_seconds=pulls), _connections=connections, _slowest_servers=[]
+    )
+    answers = [SimpleNamespace(outcome=SimpleNamespace(update_seconds=each)) for each in (2, 3, 1, 1)]
+    Exchange._find_slowest_server(exchange, answers)
+    assert (exchange._slowest_servers, exchange.update_seconds) == ([server], seconds)
 
 
 def test_late_arrival_without_more_work_is_a_slow_link():

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from paceline.cli import download_command
 from paceline.client import Client, TrainingInfo
+from paceline.client.api import Object
 from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import KubectlError
 from paceline.client.results import Stored, Target
@@ -138,6 +139,7 @@ class _Display:
         self._state = ""
         self._figures = ""
         self._shown_at = 0.0
+        self._findings: set[tuple[object, ...]] = set()  # Those that were shown.
         self._bar_of: str | None = None  # The pod whose progress bar is in the unfinished last line.
 
     def line(self, replica: str, line: str) -> None:
@@ -156,6 +158,19 @@ class _Display:
             self._state = state
             self._figures = figures
             self._shown_at = time.monotonic()
+        for finding in status.get("findings") or ():
+            self._show_finding(finding, training.has_ended)
+
+    def _show_finding(self, finding: Object, is_final: bool) -> None:
+        """Print a finding when it first appears, and again with its cost over the whole run."""
+        key = (finding["cause"], finding.get("workers"), str(finding.get("location")), is_final)
+        if key in self._findings:
+            return
+        self._findings.add(key)
+        workers = f"{finding['workers']}: " if finding.get("workers") else ""
+        cost = f"it cost{'' if is_final else 's'} {finding['cost']:.0%} of the step time"
+        self._print(printable(f"{workers}{finding['evidence']}; {cost}", LONGEST))
+        self._print(printable(f"  {finding['advice']}", LONGEST))
 
     def end(self) -> None:
         """Finish a progress bar's line, and repeat the script's warnings."""

@@ -22,7 +22,7 @@ from paceline_core.errors import SpecError
 LONGEST = 2000  # Maximum characters in a message.
 LOST_SECONDS = 15.0  # Give up after this long without a response.
 AROUND = 13  # Terminal lines reserved for everything but the table's rows.
-FINDING_LINES = 3
+FINDING_LINES = 5
 MIN_ROWS = 4
 COLOURS = {"Succeeded": "green", "Failed": "red", "Unknown": "red"}
 

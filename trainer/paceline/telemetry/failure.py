@@ -57,7 +57,7 @@ def too_late(error: BaseException) -> bool:
 def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> None:
     """Write the training's summary to the failure file, where the operator reads it from the terminated pod.
 
-    The summary includes as many of the script's reported values as fit.
+    The summary includes as many findings as fit, each of them whole, and then as many of the script's reported values.
     """
     if path is None:
         return
@@ -67,6 +67,8 @@ def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> Non
     def text(count: int) -> str:
         return json_text.dumps({**more, "summary": {**figures, "reported": dict(reported[:count])}})
 
+    while figures.get("findings") and len(text(0)) > KEPT_BYTES:
+        figures["findings"] = figures["findings"][:-1]
     Path(path).write_text(text(_most_that_fit(len(reported), text)))
 
 
