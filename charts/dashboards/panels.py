@@ -99,7 +99,9 @@ def lines(
         "legend": {"displayMode": "list", "placement": "bottom", "showLegend": True, "calcs": ["lastNotNull", "max"]},
         "tooltip": {"mode": "multi", "sort": "desc"},
     }
-    defaults = {"custom": custom, "min": 0} if from_zero else {"custom": custom}
+    defaults: Json = {"custom": custom, "min": 0} if from_zero else {"custom": custom}
+    if any(target.legend == "worker {{worker}}" for target in targets):
+        defaults["color"] = {"mode": "palette-classic-by-name"}  # A worker keeps its colour in all panels.
     return Panel("timeseries", title, description, unit, targets, **settings, options=options, defaults=defaults)
 
 

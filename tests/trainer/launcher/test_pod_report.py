@@ -66,6 +66,12 @@ def test_failure_report_has_log_tail_and_survives_a_restart(tmp_path: Path, caps
     assert result_of(reported(tmp_path / "test/reports" / ("a" * 32), capsys)) == "Failed"
 
 
+def test_sampled_stacks_are_saved(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    code = json.dumps({"views": [{"step_seconds": 1, "lines": [], "stacks": [{"frames": ["augment"], "seconds": 1}]}]})
+    start(tmp_path, Role.COORDINATOR, f"echo '{code}' > $PACELINE_REPORT/code.json").communicate(timeout=60)
+    assert "augment: 1.0 s" in (reported(tmp_path / "test", capsys) / "report.html").read_text()
+
+
 def test_replacement_keeps_the_failed_pods_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for role, script in ((Role.COORDINATOR, ROWS), (Role.WORKER, "echo first; exit 3"), (Role.WORKER, "echo second")):
         start(tmp_path, role, script).communicate(timeout=60)

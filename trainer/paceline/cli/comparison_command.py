@@ -7,7 +7,7 @@ from pathlib import Path
 from paceline import __version__
 from paceline.cli import report_command
 from paceline.manifest.nodes import BadYaml
-from paceline.reports import comparison, formatting, rendering
+from paceline.reports import code_sections, comparison, formatting, rendering
 from paceline.reports.comparison import ComparedRun
 from paceline.reports.manifest_differences import differences
 from paceline.reports.sources.run_files import RunResult
@@ -36,6 +36,7 @@ def page(runs: Sequence[Run]) -> str:
         comparison.figures(compared),
         comparison.losses(compared),
         comparison.phases(compared),
+        *(code_sections.grown_lines(compared[0], run) for run in compared[1:]),
         comparison.manifests(compared, different),
     ]
     return rendering.render(

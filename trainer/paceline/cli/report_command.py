@@ -8,7 +8,7 @@ from typing import Any
 from paceline import __version__
 from paceline.files import bounded_reading, private_writing
 from paceline.manifest.redaction import redacted
-from paceline.reports import formatting, heat_map, machine, rendering, sections, steps_csv
+from paceline.reports import code_sections, formatting, heat_map, machine, rendering, sections, steps_csv
 from paceline.reports.sections import Facts, Section
 from paceline.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
 from paceline.reports.sources.run_folders import Run
@@ -82,15 +82,17 @@ def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTrainin
     strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
     size = training.spec.world_size if training else len(status.workers) if status else None
     steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.measures_lag)
-    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps)
+    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps, code=run.code())
 
 
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
+    code = list(filter(None, (code_sections.costly_lines(facts), code_sections.flame_graphs(facts))))
     if not facts.steps.workers:
-        return [sections.without_steps(facts, snapshot.phase), sections.time_spent(facts.goodput)]
+        return [sections.without_steps(facts, snapshot.phase), sections.time_spent(facts.goodput), *code]
     candidates = [
         sections.waiting(facts),
         heat_map.section(facts),
+        *code,
         sections.time_spent(facts.goodput),
         sections.loss(facts),
         sections.latency(facts),
@@ -105,7 +107,10 @@ def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
 
 def _machine(run: Run, facts: Facts) -> list[Section]:
     steps = facts.steps
-    section = machine.section(run.folder, steps.began, steps.seconds) if steps.began and steps.seconds > 0 else None
+    if not steps.began or steps.seconds <= 0:
+        return []
+    colours = {f"worker-{worker}": sections.colour_of(worker, facts) for worker in steps.workers}
+    section = machine.section(run.folder, steps.began, steps.seconds, colours)
     return [] if section is None else [section]
 
 

@@ -18,7 +18,9 @@ from paceline.control.key_value_store import KeyValueStore, Operations, Requeste
 from paceline.control.plane import ControlPlane
 from paceline.control.stalls.monitor import StallMonitor
 from paceline.control.termination import Termination
+from paceline.files import private_writing
 from paceline.files.patient_log import retry_on_full_disk
+from paceline.reports import code_profile
 from paceline.reports.watch_page import WatchPage
 from paceline.telemetry import json_text, metrics
 from paceline.telemetry.http_pages import Page, serve
@@ -70,7 +72,9 @@ class ServerShell(ABC):
         """Serve until the training is over, then write the output. Raises the error that failed the training."""
         pages: dict[str, Page] = {"/trace": self.trace.to_json}
         if self.first:
-            watch = WatchPage(self.launch, partial(status.current, self.plane), self.plane.history)
+            code = partial(status.code, self.plane)
+            pages[code_profile.PATH] = code
+            watch = WatchPage(self.launch, partial(status.current, self.plane), self.plane.history, code)
             pages |= {"/status": self._live_status, "/stacks": self.stalls.frozen_stacks, **watch.pages}
         web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.first else lambda _: None)
         self._open()
@@ -129,6 +133,8 @@ class ServerShell(ABC):
         text = json_text.dumps(status.current(self.plane), indent=1)
         write = partial((folder / "status.json").write_text, text)
         retry_on_full_disk(write, lambda: not retries or bool(self.termination))
+        with suppress(OSError):  # The profile is only informational.
+            private_writing.replace(folder / code_profile.FILE, json_text.dumps(status.code(self.plane)).encode())
 
     def _retry_write(self, write: Callable[[], object]) -> None:
         """Call `write`, and retry it after a storage error unless this process is terminating."""

@@ -53,6 +53,11 @@ def current(plane: ControlPlane) -> dict[str, Any]:
     }
 
 
+def code(plane: ControlPlane) -> dict[str, Any]:
+    """Return the body of /code, which is too large to be a part of /status."""
+    return {"views": plane.statistics.diagnosis.code_profile()}
+
+
 def summary(plane: ControlPlane) -> dict[str, Any]:
     """Return a short final summary. Kubernetes keeps 4096 bytes of a termination message."""
     status = current(plane)

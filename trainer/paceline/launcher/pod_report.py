@@ -17,6 +17,7 @@ from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files.content import Content
 from paceline.launcher.pod_output import DRAIN_SECONDS, PodOutput, start_without_signals
 from paceline.manifest.scripts import to_yaml
+from paceline.reports import code_profile
 from paceline.reports.sources.run_folders import MANIFEST, STATUS
 from paceline.reports.sources.saved_reports import FOLDER, LATEST
 from paceline.telemetry import failure, json_text
@@ -110,10 +111,10 @@ class PodReport:
             _write(self._root, LATEST, launch.training_id.encode())
         if (folder := launch.output or self._scratch) is None:
             return
-        status = Path(folder, STATUS)
         steps = Path(folder, step_log.FILE)
-        if self._has_ended.is_set() and status.is_file():
-            _write(self._attempt, STATUS, status.read_bytes())
+        for final in (Path(folder, STATUS), Path(folder, code_profile.FILE)):
+            if self._has_ended.is_set() and final.is_file():
+                _write(self._attempt, final.name, final.read_bytes())
         if steps.is_file():
             _write(self._attempt, step_log.FILE, step_log.recent_rows(steps))
 

@@ -28,7 +28,7 @@ ESTIMATE_CAVEAT = (
 )
 BAR = 12  # Width of the progress bar, in characters.
 WIDEST = 12  # A number with more characters is written in scientific notation.
-CAUSES = {"data": "data loading", "compute": "compute", "send": "network"}
+CAUSES = {"data": "data loading", "compute": "compute", "send": "network", "script": "script", "settings": "settings"}
 # By whether the workers wait for each other: the words for one worker, for several, and for the past.
 VERBS = {
     True: ("makes the others wait", "make the others wait", "made the others wait"),

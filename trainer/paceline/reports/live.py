@@ -5,8 +5,9 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from paceline.reports import formatting, heat_map, rendering, sections
+from paceline.reports import code_sections, formatting, heat_map, rendering, sections
 from paceline.reports.charts import axes, svg_chart
+from paceline.reports.code_profile import CodeView
 from paceline.reports.sections import Facts, Section
 from paceline.reports.status_answer import Status, WorkerAnswer
 from paceline.reports.step_history import REPORTED, Drawn
@@ -16,11 +17,11 @@ from paceline_core.spec import TrainingSpec
 HERE = ("training", "finished")  # The states in which a worker counts as present.
 
 
-def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str]) -> str:
+def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str], code: Sequence[CodeView] = ()) -> str:
     """Render the live page as HTML. `logs` names the processes whose logs the page offers."""
     steps = drawn.curves
     steps.workers = {w.worker: _newest(w) for w in status.workers if w.step_seconds is not None}
-    facts = Facts(spec.mode, status, status.goodput, steps, is_now=True)
+    facts = Facts(spec.mode, status, status.goodput, steps, is_now=True, code=code)
     return rendering.render(
         rendering.LIVE,
         name=status.training,
@@ -43,6 +44,8 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
         yield sections.waiting(facts)
         yield heat_map.section(facts)
         yield sections.phases(facts)
+        yield code_sections.costly_lines(facts)
+        yield code_sections.flame_graphs(facts)
         if sections.has_curves(facts, "latency"):
             yield sections.latency(facts)
         if facts.mode.knobs.rejects_late:
@@ -61,7 +64,7 @@ def _reported(facts: Facts, drawn: Drawn) -> Section | None:
         if not (points := facts.steps.curves.points((REPORTED, name))):
             continue  # The value is new and has no points yet.
         up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
-        line = svg_chart.Line(name, "w0", points, band=True)
+        line = svg_chart.Line(name, "mean", points, band=True)
         charts.append(svg_chart.lines(name, sections.across(facts), up, [line], "{:.4g}".format))
     return Section("Reported", charts=charts) if charts else None
 

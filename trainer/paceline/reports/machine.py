@@ -1,13 +1,14 @@
 """The report's charts of resource usage, from machine.csv."""
 
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 
 from paceline.reports import steps_csv
 from paceline.reports.charts import axes, svg_chart
 from paceline.reports.charts.downsampling import Curves
 from paceline.reports.charts.svg_chart import Chart, Line
-from paceline.reports.sections import Section
+from paceline.reports.sections import COLOURS, Section
 from paceline.terminal.text import printable
 
 FILE = "machine.csv"
@@ -21,8 +22,11 @@ WHAT = {  # column -> (caption, unit)
 }
 
 
-def section(folder: Path, began: float, seconds: float) -> Section | None:
-    """Return the charts for `seconds` from Unix time `began`, or None if nothing was recorded. Raises SpecError."""
+def section(folder: Path, began: float, seconds: float, colours: Mapping[str, str] | None = None) -> Section | None:
+    """Return the charts for `seconds` from Unix time `began`, or None if nothing was recorded.
+
+    `colours` has the workers' CSS classes by name. Raises SpecError.
+    """
     curves = Curves()
     sums = {column: Counter[str]() for column in WHAT}
     for row in steps_csv.rows(folder, FILE):
@@ -36,13 +40,16 @@ def section(folder: Path, began: float, seconds: float) -> Section | None:
             if name in sums[column] or len(sums[column]) < MAX_NAMES:
                 curves.add((column, name), at, value)
                 sums[column][name] += value  # type: ignore[assignment]
-    charts = [_chart(column, curves, totals, seconds) for column, totals in sums.items() if totals]
+    charts = [_chart(column, curves, totals, seconds, colours or {}) for column, totals in sums.items() if totals]
     return Section("Machine", charts=charts) if charts else None
 
 
-def _chart(column: str, curves: Curves, sums: Counter[str], seconds: float) -> Chart:
+def _chart(column: str, curves: Curves, sums: Counter[str], seconds: float, colours: Mapping[str, str]) -> Chart:
     shown = sorted(name for name, _ in sums.most_common(MAX_SHOWN))
-    lines = [Line(name, f"w{index}", curves.points((column, name))) for index, name in enumerate(shown)]
+    owners = {colours[name]: name for name in reversed(shown) if name in colours}
+    kept = {name: colour for colour, name in owners.items()}
+    free = [f"w{index}" for index in range(COLOURS) if f"w{index}" not in owners]
+    lines = [Line(name, kept.get(name) or free.pop(), curves.points((column, name))) for name in shown]
     up = axes.linear(max(point.mean for line in lines for point in line.points))
     rest = len(sums) - len(shown)
     caption = WHAT[column][0] + (f"; {rest:,} others used less" if rest else "")

@@ -14,6 +14,7 @@ from paceline.reports import formatting
 from paceline.reports.charts import axes, svg_chart
 from paceline.reports.charts.downsampling import Point
 from paceline.reports.charts.svg_chart import Bar, Chart, Line
+from paceline.reports.code_profile import CodeView
 from paceline.reports.status_answer import GoodputAnswer, Status, selection
 from paceline.reports.steps_csv import StepCurves, WorkerSteps
 from paceline_core import advice, modes
@@ -40,6 +41,7 @@ class Section:
     rows: Sequence[Sequence[str]] = ()
     note: str = ""
     tones: Sequence[str] = ()  # One per row; it sets the colour of the row's second cell.
+    style: str = ""  # A CSS class.
 
 
 @dataclass(frozen=True)
@@ -51,6 +53,7 @@ class Facts:
     goodput: GoodputAnswer | None
     steps: StepCurves
     is_now: bool = False  # The run is live, so `steps` reflects only each worker's recent steps.
+    code: Sequence[CodeView] = ()
 
     @property
     def mode(self) -> Mode:
@@ -157,7 +160,7 @@ def loss(facts: Facts) -> Section:
     if not points:
         return Section("Loss", "The script reported no loss. Call paceline.report(loss=loss) to record it.")
     up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
-    line = Line("loss", "w0", points, band=True)
+    line = Line("loss", "mean", points, band=True)
     caption = "Mean of all workers, over time; the band shows the range"
     chart = svg_chart.lines(caption, across(facts), up, [line], "{:.4g}".format)
     return Section("Loss", "The axis is logarithmic." if up.logarithmic else "", [chart])
@@ -300,15 +303,24 @@ def _curves(facts: Facts, metric: str) -> list[Line]:
     """Return one line per worker. With many workers, return lines for the worst and one for all the others."""
     points = {w: facts.steps.curves.points((metric, w)) for w in facts.steps.workers}
     if len(points) <= COLOURS:
-        return [Line(f"worker-{w}", _style(i, w, facts), points[w]) for i, w in enumerate(sorted(points))]
+        return [Line(f"worker-{w}", _style(w, facts), points[w]) for w in sorted(points)]
     worst = [w for w, _ in facts.worst_first[:WORST]]
     rest = _together([p for w in points if w not in worst for p in points[w]])
-    named = [Line(f"worker-{w}", _style(i, w, facts), points[w]) for i, w in enumerate(worst)]
+    named = [Line(f"worker-{w}", _style(w, facts), points[w]) for w in worst]
     return [Line(f"the other {len(points) - WORST:,} workers", "others", rest, band=True), *named]
 
 
-def _style(index: int, worker: int, facts: Facts) -> str:
-    return f"w{index}" + (" named" if worker == facts.named else "")
+def colour_of(worker: int, facts: Facts) -> str:
+    """Return the CSS class of a worker's colour. It follows from the rank, unless a worse worker's curve has it."""
+    drawn = facts.worst_first if len(facts.worst_first) <= COLOURS else facts.worst_first[:WORST]
+    colours: dict[int, int] = {}
+    for rank, _ in drawn:
+        colours[rank] = next(n % COLOURS for n in range(rank, rank + COLOURS) if n % COLOURS not in colours.values())
+    return f"w{colours.get(worker, worker % COLOURS)}"
+
+
+def _style(worker: int, facts: Facts) -> str:
+    return colour_of(worker, facts) + (" named" if worker == facts.named else "")
 
 
 def _together(points: Sequence[Point]) -> list[Point]:

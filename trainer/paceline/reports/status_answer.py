@@ -7,6 +7,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from paceline.terminal.text import printable
 from paceline_core import modes, shortfalls
+from paceline_core.diagnosis.findings import Location
 from paceline_core.errors import SpecError
 
 MAX_ROWS = 40  # Maximum rows in the worker table.
@@ -51,6 +52,17 @@ class VerdictAnswer(Answer):
     since: NumberOrNone = None  # Unix time
 
 
+class LocationAnswer(Answer):
+    """A line of code."""
+
+    file: Clean
+    line: Count
+    function: Clean
+
+    def __str__(self) -> str:
+        return str(Location(self.file, self.line, self.function))
+
+
 class FindingAnswer(Answer):
     """One cause of lost time. `workers` is empty if no particular worker is at fault."""
 
@@ -60,6 +72,7 @@ class FindingAnswer(Answer):
     cost: Number  # The share of the step time that would be saved without this cause.
     evidence: Message
     advice: Message
+    location: LocationAnswer | None = None  # The evidence names it too.
 
 
 class GoodputAnswer(Answer):

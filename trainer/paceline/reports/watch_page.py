@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from paceline.files import bounded_reading
 from paceline.reports import status_answer
+from paceline.reports.code_profile import CodeProfile
 from paceline.reports.step_history import StepHistory
 from paceline.telemetry.http_pages import Html, Page
 from paceline.terminal.text import printable_lines
@@ -26,10 +27,17 @@ FRESH_SECONDS = 1.5  # How long a page is cached, because rendering takes time f
 class WatchPage:
     """The watch page of one training: a public version and, with a run folder, a private one that links to the logs."""
 
-    def __init__(self, launch: Launch, status: Callable[[], dict[str, Any]], history: StepHistory) -> None:
+    def __init__(
+        self,
+        launch: Launch,
+        status: Callable[[], dict[str, Any]],
+        history: StepHistory,
+        code: Callable[[], dict[str, Any]] = dict,
+    ) -> None:
         self._spec = launch.spec
         self._status = status
         self._history = history
+        self._code = code
         self._folder = Path(launch.output) if launch.output else None
         self._private = _private_path(self._folder)
         # The render time and the page, keyed by whether it links to the logs.
@@ -63,8 +71,9 @@ class WatchPage:
         from paceline.reports import live, rendering  # Imported late: most trainings are never watched.
 
         status = status_answer.read(self._status(), "this training")
+        code = CodeProfile.model_validate(self._code()).views
         with self._history.drawn() as drawn:
-            return Html(live.page(self._spec, status, drawn, self._logs if logs else ()), rendering.policy())
+            return Html(live.page(self._spec, status, drawn, self._logs if logs else (), code), rendering.policy())
 
 
 def _private_path(folder: Path | None) -> str:

@@ -38,6 +38,7 @@ PATHS = {  # Content type by path. Each process serves a subset of these.
     "/trace": "application/json",
     "/stacks": "application/json",  # Workers, and shard 0 or the coordinator for those that cannot answer.
     "/status": "application/json",  # Shard 0 and the coordinator only.
+    "/code": "application/json",  # Shard 0 and the coordinator only.
     "/": HTML,  # Shard 0 and the coordinator only.
 }
 MAX_REQUESTS = 64  # Concurrent requests.

@@ -84,7 +84,7 @@ def lines(
         "</svg>",
     ]
     legend = [(c.style, c.name) for c in curves] if len(curves) > 1 else []
-    return _chart(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, formatter)], legend)
+    return of_elements(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, formatter)], legend)
 
 
 def rows(caption: str, bars: Sequence[Bar], formatter: Formatter, legend: Mapping[str, str] | None = None) -> Chart:
@@ -102,7 +102,7 @@ def rows(caption: str, bars: Sequence[Bar], formatter: Formatter, legend: Mappin
             elements.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {formatter(value)}"))
             left += width
         elements.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
-    return _chart(
+    return of_elements(
         caption, "rows" if any(bar.name for bar in bars) else "bar", len(bars) * ROW, elements, _of_parts(legend or {})
     )
 
@@ -123,7 +123,7 @@ def columns(caption: str, across: Scale, up: Scale, heights: Mapping[int, Mappin
             tooltip = f"{names}: {part} {value:g}"
             top = frame.y(below)
             elements.append(_rect(left + GAP, top, right - left - 2 * GAP, bottom - top, f"p-{part}", tooltip))
-    return _chart(caption, "plot", HEIGHT, elements, _of_parts(legend))
+    return of_elements(caption, "plot", HEIGHT, elements, _of_parts(legend))
 
 
 def heat_map(
@@ -138,7 +138,7 @@ def heat_map(
         elements += [_rect(cell.column * width, top, width, CELL - 2, f"h{cell.shade}", cell.title) for cell in row]
     bottom = len(cells) * CELL
     elements += [_text(0, bottom + 14, ends[0], "tick", "start"), _text(WIDTH, bottom + 14, ends[1], "tick", "end")]
-    return _chart(caption, "heat", bottom + BOTTOM, elements, [(f"h{n}", label) for n, label in enumerate(shades)])
+    return of_elements(caption, "heat", bottom + BOTTOM, elements, [(f"h{n}", label) for n, label in enumerate(shades)])
 
 
 @dataclass(frozen=True)
@@ -205,7 +205,10 @@ def _tooltip(line: Line, begin: float, end: float, formatter: Formatter) -> str:
     return f"{line.name}: {formatter(mean)} (at most {formatter(max(p.greatest for p in points))})"
 
 
-def _chart(caption: str, kind: str, height: float, elements: Sequence[str], legend: Sequence[tuple[str, str]]) -> Chart:
+def of_elements(
+    caption: str, kind: str, height: float, elements: Sequence[str], legend: Sequence[tuple[str, str]]
+) -> Chart:
+    """Return a chart of SVG elements whose text is escaped. `kind` is its CSS class."""
     head = f'<svg class="{kind}" height="{height:g}" overflow="visible" role="img" aria-label="{escape(caption)}">'
     return Chart(caption, Markup(f"{head}{''.join(elements)}</svg>"), legend)  # All text in the SVG is already escaped.
 

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,8 @@ from pydantic import BaseModel, ValidationError
 
 from paceline import manifest
 from paceline.files import bounded_reading
-from paceline.reports import formatting, status_answer
+from paceline.reports import code_profile, formatting, status_answer
+from paceline.reports.code_profile import CodeProfile, CodeView
 from paceline.reports.sources import local_process
 from paceline.reports.sources.run_files import Endpoints, RunResult
 from paceline.reports.sources.training_source import Process, Snapshot
@@ -94,6 +96,14 @@ class Run:
             return Snapshot("Unknown", why, self.last_status(), lost=True)
         message = status.stall.message if status.stall else formatting.missing(status)
         return Snapshot(formatting.phase(status), "" if status.finished else message, status)
+
+    def code(self) -> Sequence[CodeView]:
+        """Return the sampled lines and stacks, if the run has any. Raises SpecError."""
+        data = bounded_reading.json_object(self.folder, code_profile.FILE)
+        if self.result() is None and (url := self._endpoints().status):
+            with suppress(local_process.NoAnswer):  # It was killed, or runs an earlier release.
+                data = local_process.get(url.removesuffix("/status") + code_profile.PATH)
+        return _read(CodeProfile, data or {}, self.folder / code_profile.FILE).views
 
     def is_active(self) -> bool:
         """Return True if server 0 or the coordinator responds, or is listening and will respond."""

@@ -2,7 +2,7 @@
 
 Under `checkpoint.to`, NAME/reports/ID has the files of one attempt, and NAME/reports/latest holds the newest ID. Each
 pod writes REPLICA.json, and if it fails also REPLICA.failed.json, which its replacement leaves alone. Server 0 or the
-coordinator adds the manifest, the final status and the most recent steps.
+coordinator adds the manifest, the final status, the sampled stacks and the most recent steps.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from pydantic import Field, ValidationError
 
 from paceline import manifest
 from paceline.files import bounded_reading, private_writing
-from paceline.reports import steps_csv
+from paceline.reports import code_profile, steps_csv
 from paceline.reports.sources import run_folders
 from paceline.reports.sources.run_files import RunFailure
 from paceline.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
@@ -30,7 +30,7 @@ FOLDER = "reports"
 LATEST = "latest"
 ATTEMPT = re.compile(r"[0-9a-f]{32}")
 PROCESS = re.compile(r"[a-z]{1,20}-[0-9]{1,6}")
-SHARED_FILES = (MANIFEST, STATUS, steps_csv.FILE)
+SHARED_FILES = (MANIFEST, STATUS, steps_csv.FILE, code_profile.FILE)
 MAX_BYTES = 64 << 20  # Per file.
 STORE_SECONDS = 10.0  # How long to retry a store, while the user waits.
 
