@@ -5,17 +5,21 @@ from collections.abc import Iterator
 
 from benchmarks.runs import train
 
-WORKERS, SECONDS = 2, 0.01
-PAIRS, BLOCK = 60, 100  # a block takes more than a second: what a thread does twice a second falls into each of them
-MODES = ("Synchronous", "Asynchronous", "AllReduce")
+WORKERS = 2
+PAIRS = 40
+# The mode, the step's work, and whether stacks are sampled. Short steps show the part that each step costs.
+CASES = (
+    *((mode, "time.sleep(0.01)", False) for mode in ("Synchronous", "Asynchronous", "AllReduce")),
+    ("AllReduce", "for _ in range(products): large @ large", True),
+)
 LIMIT = 0.01
 
 # Without: hooks, marks, rows, traces and reports do nothing; what the exchange itself needs stays.
 SCRIPT = """
-import functools, json, time, torch, paceline
+import functools, json, time, timeit, torch, paceline
 from paceline.telemetry.worker import phase_clock
 from paceline.telemetry.worker import phase_hooks
-from paceline.telemetry.worker import step_record
+from paceline.telemetry.worker import stack_sampler, step_record
 measured = True
 
 def only_when_measured(owner, name, otherwise=lambda *a, **k: None):
@@ -32,6 +36,9 @@ for name in ("_forward", "_forward_done", "backward_ended", "gradient_ready"):
     only_when_measured(phase_hooks.Observer, name)
 only_when_measured(step_record.StepRecords, "finish", keep_last)
 only_when_measured(step_record.StepRecords, "sample_norm")
+only_when_measured(stack_sampler.StackSampler, "_sample", lambda *_: time.sleep(0.1))
+if not {samples}:
+    stack_sampler.StackSampler.step_ended = lambda *_: None
 
 torch.set_num_threads(1)
 torch.manual_seed(0)
@@ -39,13 +46,15 @@ model = torch.nn.Sequential(*[torch.nn.Linear(128, 128) for _ in range(4)])
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 model, optimizer = paceline.distribute(model, optimizer)
 x = torch.randn(16, 128)
+large = torch.randn(512, 512)
+products = round(0.1 / paceline.mean(timeit.timeit(lambda: large @ large, number=50) / 50))
 
 def block(count):
     start = time.perf_counter()
     for _ in range(count):
         optimizer.zero_grad()
         loss = model(x).square().mean()
-        time.sleep({seconds})
+        {work}
         loss.backward()
         optimizer.step()
         if measured:
@@ -65,10 +74,11 @@ print(json.dumps({{"pairs": pairs[1:]}}))
 
 def rows() -> Iterator[str]:
     """The table, one line at a time."""
-    yield f"| mode | a {1e3 * SECONDS:g} ms step without | with | cost, median of {PAIRS} pairs | half of the pairs | limit |"
+    yield f"| mode | step without | with | cost, median of {PAIRS} pairs | half of the pairs | limit |"
     yield "|---|---|---|---|---|---|"
-    script = SCRIPT.format(seconds=SECONDS, pairs=PAIRS, count=BLOCK)
-    for mode in MODES:
+    for mode, work, samples in CASES:
+        # A block takes a second, so that what a thread does twice a second falls into each.
+        script = SCRIPT.format(work=work, samples=samples, pairs=PAIRS, count=10 if samples else 70)
         pairs = train(script, WORKERS, strategy=mode)[0]["pairs"]
         without, measured = (1e3 * statistics.median(p[i] for p in pairs) for i in range(2))
         low, cost, high = statistics.quantiles([b / a - 1 for a, b in pairs])

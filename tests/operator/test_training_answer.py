@@ -87,6 +87,15 @@ def test_only_causes_of_a_machine_get_a_worker_replaced(findings, rank):
     assert progress.slowest_rank == rank
 
 
+@pytest.mark.parametrize(
+    ("cause", "cost", "rank"), [("compute", 0.3, 3), ("compute", 0.03, None), ("script", 0.3, None)]
+)
+def test_findings_decide_about_a_slow_worker_that_nobody_waits_for(cause, cost, rank):
+    answer = a_response() | {"verdict": None, "findings": [a_finding(cause, [0, 3], cost=cost) | {"worst": 3}]}
+    answer["workers"][0] |= {"verdicts": ["slow"], "cause": cause}
+    assert TrainingProgress.from_status(answer, AT).slowest_rank == rank
+
+
 def test_straggling_condition_quotes_the_finding():
     answer = a_response() | {"verdict": FOUND | {"since": None}, "findings": [a_finding("data", [1, 3])]}
     straggling = condition(status_of(Scene().running(), TrainingProgress.from_status(answer, AT)), "Straggling")

@@ -48,7 +48,8 @@ def test_step_without_a_forward_pass_has_no_work_between_steps():
     assert Step([("other", 0.0), ("apply", 1.0)], end=2.0).intervals() == [("other", 0.0, 1.0), ("apply", 1.0, 2.0)]
 
 
-def test_collection_is_recorded_as_a_pause():
+def test_collection_is_recorded_as_a_pause(monkeypatch):
+    monkeypatch.setattr(collector_pauses, "MIN_SECONDS", 0.0)
     pauses = collector_pauses.of_process()
     began = time.perf_counter()
     gc.collect()

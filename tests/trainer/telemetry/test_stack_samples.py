@@ -135,9 +135,12 @@ def test_samples_get_the_part_of_the_step_in_which_they_were_due():
 
 def test_deep_recursion_keeps_its_innermost_line():
     def descend(depth):
-        return descend(depth - 1) if depth else zlib.crc32(b"")
+        return again(depth - 1) if depth else zlib.crc32(b"")
 
-    frames = stack_rules.read(stack_in("crc32", lambda: descend(800))).frames
+    def again(depth):
+        return descend(depth)
+
+    frames = stack_rules.read(stack_in("crc32", lambda: descend(400))).frames
     assert (len(frames), frames[-1]) == (MAX_DEPTH, "zlib.crc32")
 
 

@@ -75,7 +75,7 @@ def finding(loss: Loss, losses: Losses, facts: Sequence[WorkerFacts]) -> Finding
     else:
         evidence, advice = _of_nobody(loss, per_step, own), _advice(loss, line, own)
     if line is not None:
-        share = min(1.0, seconds * losses.steps / losses.seconds)
+        share = min(1.0, min(seconds, per_step) * losses.steps / losses.seconds)
         evidence += f"; {line.location}, takes {share:.0%} of a step" + (f" in {line.call}" if line.call else "")
     nodes = {facts[worker].node for worker in loss.gaps}
     return Finding(

@@ -1,6 +1,7 @@
 """Sample the forked processes of DataLoaders. Each has a thread that sleeps until the worker asks for its stack."""
 
 import os
+import signal
 import socket
 import threading
 import time
@@ -71,6 +72,7 @@ class LoaderSamples:
 def _answer(worker: socket.socket, thread: int) -> None:
     """Answer each request with the frames below torch's loop, unless that waits for work."""
     with suppress(Exception):  # The findings then name the line that waits for the batch.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         reader = StackReader(thread)
         while worker.recv(1):
             stack = reader.read()

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from paceline._torch.code_sites import Loop, Owner, Site
@@ -137,7 +137,7 @@ def _call(own: Site, below: Sequence[Site]) -> str:
 def _label(site: Site) -> str:
     if site.owner is Owner.USER:
         return f"{site.function} ({site.file}:{site.line})"
-    return f"{site.module.partition('.')[0]}.{site.function}"
+    return f"{site.module.partition('.')[0]}.{site.function.replace('profile_hook_step.wrapper', 'step')}"
 
 
 def _frames(stack: Sequence[Site]) -> Stack:
@@ -146,7 +146,7 @@ def _frames(stack: Sequence[Site]) -> Stack:
     if len(shown) >= MAX_DEPTH:
         packages = ["", *(site.module.partition(".")[0] for site in shown), ""]
         shown = [site for n, site in enumerate(shown) if site.owner is Owner.USER or len({*packages[n : n + 3]}) > 1]
-    labels = [*map(_label, shown), *filter(None, [stack[-1].callee])]
+    labels = [*(label for label, _ in groupby(map(_label, shown))), *filter(None, [stack[-1].callee])]
     if len(labels) > MAX_DEPTH:
         labels[MAX_DEPTH // 2 - 1 : -MAX_DEPTH // 2] = ["..."]
     return tuple(labels)

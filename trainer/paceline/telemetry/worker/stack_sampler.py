@@ -3,6 +3,7 @@
 import logging
 import random
 import resource
+import signal
 import sys
 import threading
 import time
@@ -48,9 +49,8 @@ class StackSampler:
         """Start sampling the calling thread after its first step."""
         self._trained_at = self._clock.since
         if self._thread is None:
-            self._thread = threading.Thread(
-                target=self._run, args=(threading.get_ident(),), name="sampler", daemon=True
-            )
+            trainer = threading.get_ident()
+            self._thread = threading.Thread(target=self._run, args=(trainer,), name="sampler", daemon=True)
             self._thread.start()
 
     def stop(self) -> None:
@@ -67,6 +67,7 @@ class StackSampler:
 
     def _run(self, thread: int) -> None:
         try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
             reader = StackReader(thread)
             intervals = random.Random()  # The global generator is the script's.
             while not self._is_stopped:
