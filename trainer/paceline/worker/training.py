@@ -261,9 +261,6 @@ class Training:
 
     def shard(self, loader: Any, presharded: bool | None = None, lengths: Any = None) -> ShardedLoader:
         """Return this worker's share of a loader, or the loader itself if it is already sharded."""
-        self.machine.set_up(
-            shards_data=True, balances_lengths=self.machine.script.balances_lengths or lengths is not None
-        )
         if isinstance(loader, ShardedLoader):
             if lengths is not None:
                 raise UsageError(ALREADY_SHARDED)
@@ -276,6 +273,9 @@ class Training:
         )
         replicas = self._data_sets.replicas
         source = make_source(loader, self._data_sets, replicas.index, replicas.workers)
+        self.machine.set_up(shards_data=True)
+        if lengths is not None:
+            self.machine.set_up(balances_lengths=True)
         return ShardedLoader(loader, source, self)
 
     def steps(self, batches: Any, total: int) -> StepLoop:
