@@ -333,3 +333,8 @@ def test_samples_of_one_of_ten_thousand_workers_stay_bounded_and_keep_their_time
         )
     assert max(len(kept.whole.lines), len(kept.whole.stacks)) <= limit == samples.MIN_ENTRIES
     assert kept.lines(is_recent=False)[line(7)] == kept.whole.per_step(kept.whole.stacks)["main", "slow"] == 1.0
+
+
+def test_any_trace_of_anomaly_detection_is_a_finding():
+    lines = {line(1): 0.98, line(1, activity="anomaly_detection"): 0.02}
+    assert found(train(on(None, lines=lines))[0].overall_findings()) == {"settings": []}

@@ -130,7 +130,8 @@ class _SharedLosses:
 
     def divide(self) -> list[Loss]:
         """Return the losses that are large enough for a finding. Each rule removes its seconds from the others'."""
-        in_step = self._notable(*map(self._setting, settings.SAMPLED), self._script())
+        in_step = [loss for loss in map(self._setting, settings.SAMPLED) if loss.seconds]
+        in_step += self._notable(self._script())
         found = [*in_step, *self._notable(self._data(), self._between_steps())]
         found = [self._with_its_garbage(loss) for loss in found]
         remaining = self._remaining
@@ -159,7 +160,9 @@ class _SharedLosses:
         lines = {line: lines[line] for line in grown if grown[line] >= max(grown.values()) / 2} or lines
         return Loss(cause, self._remaining.pop(cause, 0.0), lines, slowdown=slowdown)
 
-    def _routine(self, parts: Collection[Part], activities: Collection[Activity]) -> tuple[float, Lines]:
+    def _routine(
+        self, parts: Collection[Part], activities: Collection[Activity], least: float | None = None
+    ) -> tuple[float, Lines]:
         """Return the seconds that even a fast worker spends on these activities, and its lines, if they matter."""
         losses = self._losses
         ranked = sorted(
@@ -167,7 +170,8 @@ class _SharedLosses:
         )
         lines = ranked[(len(ranked) - 1) // 4]
         per_step = sum(lines.values())
-        matters = per_step >= max(MIN_ROUTINE_SECONDS, MIN_ROUTINE_COST * losses.seconds / losses.steps)
+        usual = max(MIN_ROUTINE_SECONDS, MIN_ROUTINE_COST * losses.seconds / losses.steps)
+        matters = per_step > (usual if least is None else least)
         return (per_step * losses.steps, lines) if matters else (0.0, {})
 
     def _take(self, cause: Cause, seconds: float) -> None:
@@ -175,7 +179,9 @@ class _SharedLosses:
 
     def _setting(self, activity: Activity) -> Loss:
         steps = self._losses.steps
-        seconds, lines = self._routine([Part.STEP, Part.BETWEEN], [activity])
+        # Most of the cost of anomaly detection is hidden in the backward pass, so any trace of it counts.
+        least = 0.0 if activity is Activity.ANOMALY_DETECTION else None
+        seconds, lines = self._routine([Part.STEP, Part.BETWEEN], [activity], least)
         for part, cause in ((Part.STEP, Cause.COMPUTE), (Part.BETWEEN, Cause.BETWEEN_STEPS)):
             self._take(cause, steps * sum(select(lines, [part]).values()))
         return settings.sampled(activity, seconds / steps, lines, steps)

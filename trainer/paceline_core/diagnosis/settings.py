@@ -10,7 +10,7 @@ from paceline_core.diagnosis.wording import CONTENDED, Loss, duration
 
 SAMPLED = {
     Activity.ANOMALY_DETECTION: (
-        "autograd's anomaly detection is on, and takes at least {} per step",
+        "autograd's anomaly detection takes {} per step, plus checks in the backward pass that often cost much more",
         "Turn off torch.autograd.set_detect_anomaly, or your framework's detect_anomaly, unless you are debugging.",
     ),
     Activity.COMPILING: (
