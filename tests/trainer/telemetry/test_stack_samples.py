@@ -72,6 +72,7 @@ def train():
         torch.nn.utils.clip_grad_norm_(MODEL.parameters(), 1)
         torch.matmul(X, X).mean().item()
         zlib.compress(b"")
+        min(X[0])
         torch.save(X, io.BytesIO())
 
 
@@ -94,6 +95,8 @@ def debug():
         ("item", train, "operator", "train", ""),
         ("run_backward", train, "operator", "train", "torch.Tensor.backward"),
         ("compress", train, "script", "train", "zlib.compress"),
+        ("unbind", train, "python_loop", "Model.forward", "torch.Tensor.__iter__"),
+        ("min", train, "python_loop", "train", "min"),
         ("dump", train, "script", "train", "torch.save"),
         ("crc32", Wrapper(), "script", "Wrapper.training_step", "zlib.crc32"),
         ("linear", validate, "script", "validate", ""),
@@ -110,7 +113,7 @@ def test_stack_names_the_users_line_and_what_it_does(native, function, activity,
     ("native", "in_python", "activity"),
     [
         ("sum", 1, "operator"),
-        ("sum", 4, "python_loop"),
+        ("sum", 2, "python_loop"),
         ("matmul", 4, "operator"),  # The training loop itself is no loop over tiny operators.
         ("matmul", 9, "python_loop"),
         ("run_backward", 9, "operator"),

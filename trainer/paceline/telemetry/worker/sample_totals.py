@@ -17,6 +17,7 @@ MIN_SAMPLES = 8  # Of a line or loop, before it can be called a Python loop.
 # The interpreter's shares of the time above which Python limits a line, and a loop.
 PYTHON_LINE = 0.6
 PYTHON_LOOP = 0.25
+OPERATOR_LOOP = 0.12  # The same for a loop that calls operators itself. Even a tiny one mostly runs without the GIL.
 KEEPS_UP = 0.1  # A device keeps up with the host if it ends a phase this little later, as a share of the phase.
 COMPUTING = (Activity.OPERATOR, Activity.MODEL_CALL)
 
@@ -85,7 +86,8 @@ class SampleTotals:
         if not reading.calls_module and self._python_share(reading.location) >= PYTHON_LINE:
             return True
         inner = [loop for loop in reading.loops[-1:] if loop not in self._training_loops]
-        return any(self._python_share(loop) >= PYTHON_LOOP for loop in inner)
+        least = OPERATOR_LOOP if reading.is_loop_body and not reading.calls_module else PYTHON_LOOP
+        return any(self._python_share(loop) >= least for loop in inner)
 
     def _python_share(self, key: object) -> float:
         return self._ran_python[key] / self._seen[key] if self._seen[key] >= MIN_SAMPLES else 0.0

@@ -30,6 +30,7 @@ NOT_MODELS = ("torchmetrics", "torchvision.transforms", "kornia.augmentation")  
 FRAMEWORKS = ("transformers.trainer", "accelerate", "lightning", "pytorch_lightning", "paceline", "contextlib")
 PLUMBING = ("torch.nn.modules.module", "torch.utils._contextlib", "contextlib", "runpy")  # Left out of flame graphs.
 COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline._torch.collective_waits", "paceline.control")
+ITERATING = ("sum", "any", "all", "min", "max")  # On a tensor, these run one operator for each element.
 EVALUATION = re.compile("evaluat|validat|generate|predict", re.IGNORECASE)
 CHORE = re.compile("evaluat|save|checkpoint", re.IGNORECASE)
 
@@ -46,6 +47,7 @@ class Reading(NamedTuple):
     is_training: bool  # In the backward pass or an optimizer.
     is_update: bool  # Below the user's line, torch's own code handles gradients or parameters.
     calls_module: bool  # The user's line calls an nn.Module.
+    is_loop_body: bool  # The innermost loop is in the function of that line.
 
 
 def awaits_loader(stack: Sequence[Site]) -> bool:
@@ -77,6 +79,7 @@ def read(stack: tuple[Site, ...], is_between: bool = False, has_evaluated: bool 
         is_training=_has(below, TRAINING),
         is_update=_has(below, UPDATE) and _model_start(below) is None,
         calls_module=_model_start(below) is not None,
+        is_loop_body=bool(own.loops),
     )
 
 
@@ -96,6 +99,8 @@ def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
     innermost = next((site for site in reversed(stack) if site.owner is not Owner.LIBRARY or site.uses_torch), leaf)
     if innermost.owner is Owner.PACELINE and not innermost.module.startswith("paceline.integrations"):
         return Activity.PACELINE
+    if leaf.function == "Tensor.__iter__" or (leaf.owner is Owner.USER and leaf.callee in ITERATING):
+        return Activity.PYTHON_LOOP
     is_operator = not leaf.callee and (leaf.owner is not Owner.LIBRARY or leaf.uses_torch)
     if is_in_model:
         return Activity.OPERATOR if is_operator else Activity.MODEL_CALL
