@@ -12,8 +12,9 @@ from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import Losses
 
 THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
-CONTENDED = 0.2  # The share of its time that a thread waits for a CPU above which that is evidence.
-NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time.
+CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
+NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
+NAMED_COST = 0.03  # and this share of the step.
 
 PARTS = {
     Cause.COMPUTE: "compute",
@@ -66,7 +67,7 @@ def finding(loss: Loss, losses: Losses, facts: Sequence[WorkerFacts]) -> Finding
     own = facts[worst or 0]
     per_step = loss.seconds / losses.steps
     line, seconds = next(iter(samples.by_location(loss.lines)), (None, 0.0))
-    if seconds < NAMED_SHARE * sum(loss.lines.values()):
+    if seconds < max(NAMED_SHARE * sum(loss.lines.values()), NAMED_COST * losses.seconds / losses.steps):
         line = None
     if loss.setting is not None:
         evidence, advice = loss.setting
@@ -169,8 +170,8 @@ def _for_loader(lines: Lines, facts: WorkerFacts) -> str:
         return "The loader's processes start again and again. Create the DataLoader once, before the loop."
     if activity is Activity.STARTING_LOADER:
         return "The loader's processes start again in each epoch. Set the DataLoader's persistent_workers=True."
-    if activity is Activity.AWAITING_LOADER and facts.cpu.waiting >= CONTENDED:
-        return "The loader's processes lack CPUs. Make a sample cheaper to load, or give the workers more CPUs."
+    if activity in (Activity.AWAITING_LOADER, Activity.FETCHING) and facts.cpu.waiting >= CONTENDED:
+        return "No CPU is free for loading. Make a sample cheaper to load, or give the workers more CPUs."
     if activity is Activity.AWAITING_LOADER:
         above = f" above {processes}" if processes else ""
         return f"Raise the DataLoader's num_workers{above}, or make a sample cheaper to load."
