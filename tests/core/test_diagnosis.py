@@ -338,3 +338,11 @@ def test_samples_of_one_of_ten_thousand_workers_stay_bounded_and_keep_their_time
 def test_any_trace_of_anomaly_detection_is_a_finding():
     lines = {line(1): 0.98, line(1, activity="anomaly_detection"): 0.02}
     assert found(train(on(None, lines=lines))[0].overall_findings()) == {"settings": []}
+
+
+def test_slow_machine_stays_one_in_a_script_that_mostly_blocks():
+    def parts(step, worker, rng):
+        model = 1.0 if worker == 1 else 0.05
+        return {"compute": 1 + model, "lines": {line(1): model, line(7, activity="script"): 1.0}}
+
+    assert found(train(parts)[0].overall_findings()) == {"compute": [1], "script": []}

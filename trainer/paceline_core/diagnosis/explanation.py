@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from paceline_core.diagnosis import samples, settings, wording
 from paceline_core.diagnosis.baseline import lower_quartile
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location
 from paceline_core.diagnosis.measurements import WorkerFacts
-from paceline_core.diagnosis.samples import Activity, Lines, Part, select
+from paceline_core.diagnosis.samples import COMPUTING, Activity, Lines, Part, select
 from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import PER_WORKER, Losses
 from paceline_core.diagnosis.wording import Loss
@@ -80,7 +80,7 @@ def _of_workers(period: Period, cause: Cause, gaps: Mapping[int, float]) -> Iter
         own = period.lines(max(gaps, key=gaps.__getitem__))
         yield loss(cause, gaps, _lines_of(cause, samples.beyond(own, usual)))
         return
-    extra = {worker: _other_code(period.lines(worker), usual) for worker in gaps}
+    extra = {worker: _other_code(period.lines(worker), usual, period.facts[worker].is_throttled) for worker in gaps}
     scripts = {worker: gap for worker, gap in gaps.items() if sum(extra[worker].values()) >= gap / 2}
     if scripts:
         yield loss(Cause.SCRIPT, scripts, extra[max(scripts, key=gaps.__getitem__)])
@@ -92,25 +92,36 @@ def _lines_of(cause: Cause, lines: Lines) -> Lines:
     return select(lines, [SAMPLED_PARTS[cause]], USERS) if cause in SAMPLED_PARTS else {}
 
 
-def _other_code(lines: Lines, usual: Lines) -> Lines:
-    """Return the time inside the step that a slower machine would not explain, because it stretches all lines alike."""
-    lines, usual = (select(each, [Part.STEP], USERS) for each in (lines, usual))
-    known = {line.location: seconds for line, seconds in samples.by_location(usual)}
-    own = {line.location: seconds for line, seconds in samples.by_location(lines)}
-    # The median over the usual time: most of it has been stretched by this factor at most.
-    ratios = sorted((own.get(location, 0.0) / seconds, seconds) for location, seconds in known.items() if seconds)
-    passed = accumulate(seconds for _, seconds in ratios)
-    half = sum(known.values()) / 2
-    stretch = next((max(1.0, ratio) for (ratio, _), total in zip(ratios, passed, strict=True) if total >= half), None)
-    if stretch is None:
+def _other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
+    """Return the time inside the step that a slower machine would not explain, because it stretches all lines alike.
+
+    Operators count only on a line that is hardly run otherwise, and not if a CPU limit may have stopped them there.
+    """
+    if not usual:
         return {}
-    return {
-        line: seconds * (1 - share)
-        for line, seconds in lines.items()
-        if line.location is not None and line.activity is not Activity.MODEL_CALL and seconds
-        if (share := stretch * known.get(line.location, 0.0) / own[line.location])
-        < (RARE if line.activity is Activity.OPERATOR else 1)
-    }
+    stretch = _stretch(*(_totals(select(each, [Part.STEP], COMPUTING)) for each in (lines, usual)))
+    lines = select(lines, [Part.STEP], USERS - {Activity.MODEL_CALL})
+    own = _totals(lines)
+    known = _totals(usual)
+    rare = 0.0 if is_throttled else RARE
+    other = {}
+    for line, seconds in lines.items():
+        explained = stretch * known.get(line.location, 0.0) / own[line.location] if line.location and seconds else 1.0
+        if explained < (rare if line.activity is Activity.OPERATOR else 1):
+            other[line] = seconds * (1 - explained)
+    return other
+
+
+def _totals(lines: Lines) -> dict[Location | None, float]:
+    return {line.location: seconds for line, seconds in samples.by_location(lines)}
+
+
+def _stretch(own: Mapping[Location | None, float], usual: Mapping[Location | None, float]) -> float:
+    """Return how many times as long as usual the lines take: the median over the usual time, and at least 1."""
+    ratios = sorted((own.get(location, 0.0) / seconds, seconds) for location, seconds in usual.items() if seconds)
+    passed = accumulate(seconds for _, seconds in ratios)
+    half = sum(usual.values()) / 2
+    return next((max(1.0, ratio) for (ratio, _), total in zip(ratios, passed, strict=True) if total >= half), 1.0)
 
 
 class _SharedLosses:

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
+
 
 class Work(NamedTuple):
     """One worker's step. The first six fields are seconds, and add up to its wall time."""
@@ -63,3 +65,8 @@ class WorkerFacts:
     cpu: CpuUse = field(default_factory=CpuUse)
     script: ScriptSetup = field(default_factory=ScriptSetup)
     slowest_server: int | None = None
+
+    @property
+    def is_throttled(self) -> bool:
+        """Return True if the worker often reaches its CPU limit."""
+        return (self.throttled or 0.0) >= THROTTLED

@@ -43,6 +43,9 @@ class Activity(StrEnum):
     PACELINE = "paceline"
 
 
+COMPUTING = (Activity.OPERATOR, Activity.MODEL_CALL)
+
+
 class Line(NamedTuple):
     """A line of code, and the library function under it. Lines that are too rare to keep have no location."""
 

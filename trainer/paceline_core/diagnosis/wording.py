@@ -11,7 +11,6 @@ from paceline_core.diagnosis.samples import Activity, Line, Lines
 from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import Losses
 
-THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
 CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
 NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
 NAMED_COST = 0.03  # and this share of the step.
@@ -107,7 +106,7 @@ def _of_workers(loss: Loss, losses: Losses, worst: WorkerFacts, advice: str) -> 
     evidence = f"{PARTS[cause]} takes {duration(gap)} longer per step than on the other workers"
     if cause is Cause.COMPUTE and losses.compute > 0:
         evidence += f" ({1 + gap * losses.steps / losses.compute:.1f} times as long)"
-    if cause in MACHINE_CAUSES and (worst.throttled or 0.0) >= THROTTLED:
+    if cause in MACHINE_CAUSES and worst.is_throttled:
         throttled = f"the CPU limit throttles it in {worst.throttled:.0%} of the scheduler's periods"
         return f"{evidence}, and {throttled}", RAISE_CPU_LIMIT
     if cause is not Cause.COMPUTE:

@@ -11,7 +11,7 @@ from paceline.telemetry.worker.collector_pauses import Pause
 from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.stack_rules import Reading
 from paceline.telemetry.worker.stack_sampler import Sample
-from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack
+from paceline_core.diagnosis.samples import COMPUTING, Activity, Line, Part, Samples, Stack
 
 MIN_SAMPLES = 8  # Of a line or loop, before it can be called a Python loop.
 # The interpreter's shares of the time above which Python limits a line, and a loop.
@@ -19,7 +19,6 @@ PYTHON_LINE = 0.6
 PYTHON_LOOP = 0.25
 OPERATOR_LOOP = 0.12  # The same for a loop that calls operators itself. Even a tiny one mostly runs without the GIL.
 KEEPS_UP = 0.1  # A device keeps up with the host if it ends a phase this little later, as a share of the phase.
-COMPUTING = (Activity.OPERATOR, Activity.MODEL_CALL)
 
 
 class SampleTotals:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paceline._torch.code_sites import Loop, Owner, Site
 from paceline_core.diagnosis.findings import Location
-from paceline_core.diagnosis.samples import MAX_DEPTH, Activity, Stack
+from paceline_core.diagnosis.samples import COMPUTING, MAX_DEPTH, Activity, Stack
 
 # The following are the starts of module names.
 TRAINING = ("torch.autograd.graph", "torch.optim.optimizer")  # The backward pass and the optimizer.
@@ -63,7 +63,7 @@ def read(stack: tuple[Site, ...], is_between: bool = False, has_evaluated: bool 
     frames = _frames(stack)
     model = _model_start(stack)
     activity = _activity(stack, is_in_model=model is not None)
-    if is_between and activity in (Activity.OPERATOR, Activity.MODEL_CALL):
+    if is_between and activity in COMPUTING:
         is_named = any(site.owner is not Owner.TORCH and EVALUATION.search(site.function) for site in stack[:model])
         if is_named or (has_evaluated and model is not None):
             activity = Activity.SCRIPT
