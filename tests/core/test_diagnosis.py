@@ -346,3 +346,14 @@ def test_slow_machine_stays_one_in_a_script_that_mostly_blocks():
         return {"compute": 1 + model, "lines": {line(1): model, line(7, activity="script"): 1.0}}
 
     assert found(train(parts)[0].overall_findings()) == {"compute": [1], "script": []}
+
+
+@pytest.mark.parametrize(("slow_line", "cause"), [(7, "compute"), (9, "script")])
+def test_throttled_worker_is_a_slow_machine_unless_it_runs_other_code(slow_line, cause):
+    def parts(step, worker, rng):
+        slow = {line(slow_line, activity="script"): 4.0} if worker == 1 else {}
+        lines = {line(7, activity="script"): 1.0} | slow
+        return {"compute": sum(lines.values()), "lines": lines}
+
+    facts = [WorkerFacts(throttled=0.8 if worker == 1 else 0.0) for worker in range(4)]
+    assert found(train(parts, facts=facts)[0].overall_findings()[:1]) == {cause: [1]}

@@ -95,7 +95,8 @@ def _lines_of(cause: Cause, lines: Lines) -> Lines:
 def _other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
     """Return the time inside the step that a slower machine would not explain, because it stretches all lines alike.
 
-    Operators count only on a line that is hardly run otherwise, and not if a CPU limit may have stopped them there.
+    Operators count only on a line that is hardly run otherwise. A CPU limit stretches lines unevenly, so under it
+    that applies to all other code, and operators never count.
     """
     if not usual:
         return {}
@@ -103,11 +104,11 @@ def _other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines
     lines = select(lines, [Part.STEP], USERS - {Activity.MODEL_CALL})
     own = _totals(lines)
     known = _totals(usual)
-    rare = 0.0 if is_throttled else RARE
+    operator_limit, limit = (0.0, RARE) if is_throttled else (RARE, 1.0)
     other = {}
     for line, seconds in lines.items():
         explained = stretch * known.get(line.location, 0.0) / own[line.location] if line.location and seconds else 1.0
-        if explained < (rare if line.activity is Activity.OPERATOR else 1):
+        if explained < (operator_limit if line.activity is Activity.OPERATOR else limit):
             other[line] = seconds * (1 - explained)
     return other
 
