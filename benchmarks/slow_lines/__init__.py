@@ -1,4 +1,4 @@
-"""Whether the first finding names the slow line or setting: 20 slowdowns from public reports, and 20 healthy runs.
+"""Check that the first finding names the slow line or setting, in 20 slowdowns from public reports.
 
 Each script runs on two workers, first without its slowdown and then with it. A healthy run is right if no finding has a
 location. A slow run is right if its first finding has the line or setting, and a cost within 10 points of the truth.

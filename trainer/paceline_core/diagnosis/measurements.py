@@ -40,7 +40,7 @@ class CpuUse(NamedTuple):
 
 
 class ScriptSetup(NamedTuple):
-    """How a worker's script is set up, so that advice fits it."""
+    """The settings of a worker's script that the advice depends on."""
 
     is_distributed: bool = False  # By paceline.distribute().
     shards_data: bool = False  # With paceline.shard().

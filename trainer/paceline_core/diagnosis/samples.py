@@ -29,7 +29,7 @@ class Part(StrEnum):
 
 
 class Activity(StrEnum):
-    """What a thread was doing, judging by its stack."""
+    """The kind of work that a sampled stack shows."""
 
     OPERATOR = "operator"  # Of torch, in the model, the loss, the update or the script.
     MODEL_CALL = "model_call"  # Any other native or blocking call inside the model.

@@ -93,7 +93,7 @@ class SampleTotals:
 
 
 class DeviceLag:
-    """How far a device was behind the host in one step. Host time costs nothing while the device has work."""
+    """A device's lag behind the host in one step. Host time costs nothing while the device has work."""
 
     def __init__(self, queued: Step, ran: Step) -> None:
         # The device has waits of its own among its marks.
