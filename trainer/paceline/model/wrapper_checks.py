@@ -31,7 +31,7 @@ def check(model: torch.nn.Module, optimizer: torch.optim.Optimizer, has_checkpoi
             continue
         found = {"name": name, "kind": type(local(tensor)).__name__}
         if has_servers and name in parameters:
-            raise UsageError(UNSUPPORTED.format(**found, effect="servers cannot hold", advice="use AllReduce"))
+            raise UsageError(UNSUPPORTED.format(**found, effect="servers cannot hold", advice="use ring all-reduce"))
         if has_checkpoints:
             raise UsageError(UNSUPPORTED.format(**found, effect="checkpoints cannot hold", advice=NO_CHECKPOINTS))
         script_warnings.warn(

@@ -146,14 +146,15 @@ def test_every_chunk_is_saved_once_and_by_all_workers(undisturbed):
     saved = [sum(tensor.numel() for name, tensor in shard.items() if name != "calls") for shard in shards]
     assert len(saved) == 4
     assert min(saved) > 0
-    assert sum(saved) == sum(parameter.numel() for parameter in sharded.Model().parameters())
+    frozen = [tensor.numel() for path in checkpoint.glob("*.frozen-*") for tensor in load_file(path).values()]
+    assert sum(saved) + sum(frozen) == sum(parameter.numel() for parameter in sharded.Model().parameters())
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_export_and_torch_read_the_same_weights_as_a_whole_checkpoint_has(undisturbed, tmp_path):
-    for layout, version in (("whole", 1), ("fsdp-tp", 4)):
+    for layout in ("whole", "fsdp-tp"):
         checkpoint = undisturbed(layout).folder / FIRST_CHECKPOINT
-        assert lookup.place_of(str(checkpoint)).manifest().format == version
+        assert lookup.place_of(str(checkpoint)).manifest().format == 5  # The model has a frozen parameter.
         assert cli.main(["checkpoint", "export", str(checkpoint), str(tmp_path / layout)]) == 0
     assert_close(tmp_path / "fsdp-tp", tmp_path / "whole")
     expected = load_file(tmp_path / "fsdp-tp")
