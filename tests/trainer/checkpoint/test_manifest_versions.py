@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from paceline import cli
-from paceline.checkpoint import manifest, part_writer
+from paceline.checkpoint import commit, manifest, part_writer
 from paceline.checkpoint.manifest import CheckpointTooNew, Manifest
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.storage import lookup, object_store
@@ -175,3 +175,11 @@ def test_checkpoint_commands_say_to_upgrade(
     output = "".join(capsys.readouterr())
     assert UPGRADE in output
     assert "corrupt" not in output
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [("ps-0.0.parameters", 1), ("shard-0.0.parameters", 2), ("shard-0.0.objects", 4), ("ps-0.0.frozen-0", 5)],
+)
+def test_checkpoint_has_the_oldest_format_that_holds_its_files(name, version):
+    assert commit._format([manifest.StoredFile(f"{name}.safetensors", 0, "")]) == version
