@@ -2780,24 +2780,8 @@ spec:
                           type: string
                           description: Its file.
                         line:
-                          type: object
+                          type: integer
                           description: Its number.
-                          properties:
-                            desired:
-                              type: integer
-                              description: Desired number of pods.
-                            ready:
-                              type: integer
-                              description: Number of pods that are running and ready.
-                            succeeded:
-                              type: integer
-                              description: Number of pods that have succeeded.
-                            failed:
-                              type: integer
-                              description: Number of pods that have failed.
-                            summary:
-                              type: string
-                              description: Ready or succeeded pods, out of the desired number.
                         function:
                           type: string
                           description: Its function.

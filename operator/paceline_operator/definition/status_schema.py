@@ -67,7 +67,7 @@ def _figures() -> dict[str, Schema]:
         location=_object(
             "The line of code that takes the time, if one does.",
             file=_of("string", "Its file."),
-            line=_count("Its number."),
+            line=_of("integer", "Its number."),
             function=_of("string", "Its function."),
         ),
         evidence=_of("string", "What was measured."),
