@@ -5,16 +5,32 @@ from typing import Any
 from paceline_operator.decisions import status
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.training_answer import Straggler, TrainingProgress
+from paceline_operator.definition import status_schema
 from tests.operator.builders import Scene
 
 STRAGGLER = Straggler("worker-1", share=0.9, lag=0.03)
 SLOW = TrainingProgress(step=12, total_steps=40, loss=0.5, straggler=STRAGGLER, training=True)
+SCHEMA = status_schema.status()
+TYPES = {"object": dict, "array": list, "string": str, "integer": int, "number": (int, float), "boolean": bool}
 
 
 def status_of(
     scene: Scene, progress: TrainingProgress | None = None, before: dict[str, Any] | None = None
 ) -> dict[str, Any]:
-    return status.status(scene.observed, decide(scene.observed), progress, {}, before or {})
+    result = status.status(scene.observed, decide(scene.observed), progress, {}, before or {})
+    assert_types(result, SCHEMA, "status")
+    return result
+
+
+def assert_types(value, schema, path):
+    """The API server refuses a whole status for one value of the wrong type."""
+    assert value is None or isinstance(value, TYPES[schema["type"]]), path
+    if isinstance(value, list):
+        for item in value:
+            assert_types(item, schema["items"], path)
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            assert_types(item, schema.get("additionalProperties") or schema["properties"][name], f"{path}.{name}")
 
 
 def condition(training_status: dict[str, Any], name: str) -> dict[str, Any]:
