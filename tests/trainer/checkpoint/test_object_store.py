@@ -98,9 +98,11 @@ def killed_while_saving(server: S3Server, root: ObjectFolder, at: int, carried_o
         child[0].kill()
         child[0].wait(30)
 
-    def on_request(number: int, *_: object) -> None:
-        if number == at:
-            kill()
+    def on_request(number: int, *_: object) -> int | None:
+        if number != at:
+            return None
+        kill()
+        return 503  # Otherwise the proxy would forward the request while the test already prunes.
 
     with proxy(server, *((nothing, on_request) if carried_out else (on_request, nothing))) as relay:
         variables = os.environ | server.environment(relay.endpoint) | {"TMPDIR": str(tmp_path)}
