@@ -73,7 +73,7 @@ def watched(cluster: None) -> Iterator[Watched]:
     try:
         with temporary_namespace("monitoring") as trainings:
             for name, mode in MODES.items():
-                trainings.apply(training(name, ["python", "-c", script(late=SLOW_BY_ITSELF)], WORKERS, strategy=mode))
+                trainings.apply(training(name, ["python", "-c", script(SLOW_BY_ITSELF)], WORKERS, strategy=mode))
             wait_for(lambda: all(trainings.pods(name) for name in MODES), "pods")
             install(SETTINGS | snippet("values", "metrics.from"))
             wait_for(lambda: all(_steps(trainings, name) > 20 for name in MODES), "all trainings to make steps", 600)

@@ -25,7 +25,7 @@ model, optimizer = paceline.distribute(model, optimizer, total_steps={STEPS})
 for (x,) in batches:
     optimizer.zero_grad()
     loss = model(x).square().mean()
-    time.sleep({PAUSE} + LATE)
+    time.sleep({PAUSE})
     loss.backward()
     optimizer.step()
     paceline.report(loss=loss)
@@ -36,7 +36,14 @@ pathlib.Path(f"ready-{os.getpid()}").touch()
 while not pathlib.Path("go").exists():
     time.sleep(0.05)
 """
-SLOW_BY_ITSELF = f"{LATE} * (paceline.rank() == {SLOW})"  # where there is no --slow
+# A slow machine where there is no --slow. Outside the model, the delay would be blamed on the script's line.
+SLOW_BY_ITSELF = f"""
+class Slow(torch.nn.Module):
+    def forward(self, x):
+        time.sleep({LATE} * (paceline.rank() == {SLOW}))
+        return x
+model.append(Slow())
+"""
 # The model gets a table. Each batch has three distinct rows on server 0 of two, and two on server 1.
 TABLE_ROWS = {"0": 3, "1": 2}
 TABLE = """
@@ -53,9 +60,9 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 """
 
 
-def script(before: str = "", late: str = "0") -> str:
-    """Trains for minutes; `before` comes first, and each step takes `late` seconds more."""
-    return SCRIPT.replace("BEFORE", before).replace("LATE", late)
+def script(before: str = "") -> str:
+    """Trains for minutes; `before` comes first."""
+    return SCRIPT.replace("BEFORE", before)
 
 
 @dataclass(frozen=True)
