@@ -1,4 +1,7 @@
-"""What measuring costs: blocks of steps with all of it take turns, in one run, with blocks that have it taken out."""
+"""What measuring costs: blocks of steps with all of it take turns, in one run, with blocks that have it taken out.
+
+It measures at the rates that apply after a training's first minute. Each measured block contains one report.
+"""
 
 import statistics
 from collections.abc import Iterator
@@ -6,7 +9,7 @@ from collections.abc import Iterator
 from benchmarks.runs import train
 
 WORKERS = 2
-PAIRS = 40
+PAIRS = 25
 # The mode, the step's work, and whether stacks are sampled. Short steps show the part that each step costs.
 CASES = (
     *((mode, "time.sleep(0.01)", False) for mode in ("Synchronous", "Asynchronous", "AllReduce")),
@@ -16,11 +19,17 @@ LIMIT = 0.01
 
 # Without: hooks, marks, rows, traces and reports do nothing; what the exchange itself needs stays.
 SCRIPT = """
-import functools, json, time, timeit, torch, paceline
+import functools, json, threading, time, timeit, torch, paceline
 from paceline.telemetry.worker import phase_clock
 from paceline.telemetry.worker import phase_hooks
-from paceline.telemetry.worker import stack_sampler, step_record
+from paceline.telemetry.worker import reporter, stack_sampler, step_record
 measured = True
+stack_sampler.EARLY_SAMPLES = 0
+reporter.DETAILS_PERIODS *= 2  # Only half of the time is measured.
+reporter.EARLY_SECONDS = 0
+reports = threading.Semaphore(0)
+take = reporter.Reporter.take
+reporter.Reporter.take = lambda *arguments: reports.acquire() and take(*arguments)
 
 def only_when_measured(owner, name, otherwise=lambda *a, **k: None):
     original = getattr(owner, name)
@@ -36,7 +45,7 @@ for name in ("_forward", "_forward_done", "backward_ended", "gradient_ready"):
     only_when_measured(phase_hooks.Observer, name)
 only_when_measured(step_record.StepRecords, "finish", keep_last)
 only_when_measured(step_record.StepRecords, "sample_norm")
-only_when_measured(stack_sampler.StackSampler, "_sample", lambda *_: time.sleep(0.1))
+only_when_measured(stack_sampler.StackSampler, "_sample", lambda *_: time.sleep(0.2))
 if not {samples}:
     stack_sampler.StackSampler.step_ended = lambda *_: None
 
@@ -66,8 +75,11 @@ for number in range({pairs} + 1):
     pair = {{}}
     for measured in (True, False) if number % 2 else (False, True):
         block({count} // 10)
+        if measured:
+            reports.release()
         pair[measured] = block({count})
     pairs.append([pair[False], pair[True]])
+reports.release(100)
 print(json.dumps({{"pairs": pairs[1:]}}))
 """
 
@@ -77,8 +89,8 @@ def rows() -> Iterator[str]:
     yield f"| mode | step without | with | cost, median of {PAIRS} pairs | half of the pairs | limit |"
     yield "|---|---|---|---|---|---|"
     for mode, work, samples in CASES:
-        # A block takes a second, so that what a thread does twice a second falls into each.
-        script = SCRIPT.format(work=work, samples=samples, pairs=PAIRS, count=10 if samples else 70)
+        # A block takes about one reporting period.
+        script = SCRIPT.format(work=work, samples=samples, pairs=PAIRS, count=20 if samples else 140)
         pairs = train(script, WORKERS, strategy=mode)[0]["pairs"]
         without, measured = (1e3 * statistics.median(p[i] for p in pairs) for i in range(2))
         low, cost, high = statistics.quantiles([b / a - 1 for a, b in pairs])

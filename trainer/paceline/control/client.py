@@ -187,7 +187,7 @@ class ControlClient:
         if resumed_step:
             self._add_report(Report([], {}, resumed_step))
         if steps or values or readers or weights or gradients or everything:
-            worker = self._reporter.describe()
+            worker, samples = self._reporter.take_details(everything)
             while len(steps) > MAX_ROWS:
                 self._add_report(Report(steps[:MAX_ROWS], {}, worker=worker))
                 steps = steps[MAX_ROWS:]
@@ -195,7 +195,6 @@ class ControlClient:
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
-            samples = self._reporter.take_samples(everything)
             self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker, samples))
         self._send_reports()
 

@@ -14,7 +14,8 @@ from paceline.transport.messages import Number
 from paceline_core.spec import Level
 
 PERIOD_SECONDS = {Level.DETAILED: 0.5, Level.STANDARD: 2.0, Level.AGGREGATED: 5.0}
-SAMPLES_PERIODS = 3  # Stacks repeat, so sending them less often saves work.
+EARLY_SECONDS = 60.0  # After these, no period is shorter than that of level Standard, because a report takes CPU time.
+DETAILS_PERIODS = 3  # Stacks and a worker's facts repeat, so sending them less often saves work.
 MORE_STEPS = (
     "the resumed script makes more than the %d steps that were passed to paceline.distribute(); if it counts its own "
     "steps, start the count at paceline.completed_steps()"
@@ -32,7 +33,7 @@ class Reporter:
     def __init__(
         self, step_metrics: StepMetrics, level: Level, total_steps: int | None, describe: Callable[[], ReportedWorker]
     ) -> None:
-        self.describe = describe  # Reads the worker's facts, which accompany its steps.
+        self._describe = describe
         self.period = PERIOD_SECONDS[level]
         self.total_steps = total_steps
         self._step_metrics = step_metrics
@@ -43,7 +44,8 @@ class Reporter:
         self._loss: Any = None  # A loss that was reported before its step ended.
         self._knows_loss = False  # The script reports its loss.
         self._has_resumed = False
-        self._samples_due = 0.0
+        self._details_due = 0.0
+        self._early_until = time.monotonic() + EARLY_SECONDS
 
     def resumed(self) -> None:
         """Record that this process continues from an earlier step."""
@@ -85,6 +87,8 @@ class Reporter:
 
         The last step stays while it may still get its loss, unless `everything` is True.
         """
+        if time.monotonic() > self._early_until:
+            self.period = max(self.period, PERIOD_SECONDS[Level.STANDARD])
         with self._lock:
             count = len(self._rows) - (not everything and self._awaits_loss())
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle()), count)
@@ -94,12 +98,13 @@ class Reporter:
             self._values = {}
         return self._step_metrics.steps(rows), self._step_metrics.reported(values)
 
-    def take_samples(self, everything: bool) -> ReportedSamples | None:
-        """Return the sampled stacks of the steps that were taken, if they are due."""
-        if not everything and time.monotonic() < self._samples_due:
-            return None
-        self._samples_due = time.monotonic() + SAMPLES_PERIODS * self.period
-        return self._step_metrics.take_samples()
+    def take_details(self, everything: bool) -> tuple[ReportedWorker | None, ReportedSamples | None]:
+        """Return the worker's facts and the sampled stacks of the steps that were taken, if they are due."""
+        if not everything and time.monotonic() < self._details_due:
+            return None, None
+        if self._step_metrics.latest:  # Some facts are known only after a step.
+            self._details_due = time.monotonic() + DETAILS_PERIODS * self.period
+        return self._describe(), self._step_metrics.take_samples()
 
     def _awaits_loss(self) -> bool:
         """Return True if the last step may still get its loss. Others are sent promptly, in case of a kill."""

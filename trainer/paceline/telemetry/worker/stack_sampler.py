@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from bisect import bisect_right
+from itertools import chain, repeat
 from typing import NamedTuple
 
 from paceline._torch.code_sites import Site, StackReader
@@ -16,6 +17,9 @@ from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.stack_rules import awaits_loader
 
 MEAN_SECONDS = 0.025
+# A short run needs frequent samples. After this many, they are taken more rarely, because each one interrupts the step.
+EARLY_SAMPLES = 2400
+LATER_SECONDS = 0.1
 MAX_SAMPLES = 4096  # That wait for the end of their step, which may include hours of evaluation.
 log = logging.getLogger("paceline")
 
@@ -70,12 +74,14 @@ class StackSampler:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
             reader = StackReader(thread)
             intervals = random.Random()  # The global generator is the script's.
-            while not self._is_stopped:
-                self._sample(reader, intervals.expovariate(1 / MEAN_SECONDS))
+            for mean in chain(repeat(MEAN_SECONDS, EARLY_SAMPLES), repeat(LATER_SECONDS)):
+                if self._is_stopped:
+                    break
+                self._sample(reader, intervals.expovariate(1 / mean), mean)
         except Exception as error:
             log.warning("stacks are no longer sampled, so findings will name no lines: %r", error)
 
-    def _sample(self, reader: StackReader, pause: float) -> None:
+    def _sample(self, reader: StackReader, pause: float, mean: float) -> None:
         """Wait, and take one sample. Its weight includes the time for which a native call has kept the GIL."""
         switches = _switches()
         due = time.perf_counter() + pause
@@ -90,7 +96,7 @@ class StackSampler:
             stack += self.loaders.stack() if awaits_loader(stack) else ()
         is_loader_new = self.loaders.started_at > max(self._trained_at, clock.last_forward or 0.0)
         has_evaluated = clock.has_only_evaluated(self._trained_at)
-        sample = Sample(due, taken, MEAN_SECONDS + taken - due, stack, phase, ran_python, has_evaluated, is_loader_new)
+        sample = Sample(due, taken, mean + taken - due, stack, phase, ran_python, has_evaluated, is_loader_new)
         with self._lock:
             self._samples.append(sample)
             if len(self._samples) == MAX_SAMPLES:
