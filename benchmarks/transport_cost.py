@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from paceline.transport import endpoint
+from paceline.transport import endpoint, listening
 from paceline.transport.frames import FrameKind, Header
 from paceline.transport.tls_contexts import ServerContext, client_context
 from paceline_credentials import files as credential_files
@@ -81,7 +81,7 @@ def channels(credentials: Path | None) -> None:
 
 def transfer(send: Callable[[str], None], receive: Callable[[socket.socket], None]) -> None:
     """Run the two ends of one connection, each in its own process."""
-    with endpoint.listen("127.0.0.1:0") as listener:
+    with listening.listen("127.0.0.1:0") as listener:
         sender = multiprocessing.get_context("fork").Process(target=send, args=(endpoint.address_of(listener),))
         sender.start()
         listener.settimeout(60)

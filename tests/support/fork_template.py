@@ -250,6 +250,8 @@ def imitate_imports() -> None:
         sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder) is not hooks._Finder]
         if patch := hooks.ways.get(hooks.DDP):  # The hook waits for an import that has already happened.
             patch(lambda _: None)(sys.modules[hooks.DDP])
+        if hooks.ways.get(hooks.TORCH) is hooks._with_observation:
+            hooks._with_observation(lambda _: None)(torch)
 
 
 def run(arguments: list[str]) -> None:

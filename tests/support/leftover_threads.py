@@ -28,7 +28,7 @@ def leaving_threads() -> Iterator[None]:
 
 def halt_at_next_connection(patch: pytest.MonkeyPatch) -> None:
     """Block each left-over thread forever at its next attempt to connect."""
-    parse = endpoint._host_and_port
+    parse = endpoint.host_and_port
 
     def unless_left(address: str) -> tuple[str, int]:
         if threading.current_thread() in LEFT:
@@ -36,4 +36,4 @@ def halt_at_next_connection(patch: pytest.MonkeyPatch) -> None:
             threading.Event().wait()
         return parse(address)
 
-    patch.setattr(endpoint, "_host_and_port", unless_left)
+    patch.setattr(endpoint, "host_and_port", unless_left)

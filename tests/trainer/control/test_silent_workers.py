@@ -138,10 +138,10 @@ def test_report_channel_has_a_short_keepalive() -> None:
 
 WAITS = """
 import sys, threading, time
-from paceline.transport import endpoint
+from paceline.transport import listening, endpoint
 from paceline.transport.tls_contexts import ServerContext
 from paceline_core.errors import PeerLost
-folder, listener, training = sys.argv[1], endpoint.listen("127.0.0.1:0"), bytes(16)
+folder, listener, training = sys.argv[1], listening.listen("127.0.0.1:0"), bytes(16)
 def connects():
     threading.here = endpoint.connect(endpoint.address_of(listener), training, "ps-0", folder + "/worker-0", 10, 10)
 threading.Thread(target=connects).start()

@@ -12,7 +12,6 @@ import torch
 
 from benchmarks.slowed_scripts import script
 from paceline._torch import compat, loader_hook
-from paceline.backends.native.loaders import TimedLoaders
 from paceline.backends.parameter_server.client.exchange import Exchange
 from paceline.cli import follow
 from paceline.client import TrainingInfo
@@ -25,6 +24,7 @@ from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_load import elements_in, samples_in
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
+from paceline.telemetry.worker.timed_loaders import TimedLoaders
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.launch import Role
 from tests.support.inprocess import launch

@@ -13,7 +13,7 @@ import pytest
 from paceline.control.acceptor import Acceptor
 from paceline.telemetry import metrics
 from paceline.telemetry.http_pages import serve
-from paceline.transport import endpoint
+from paceline.transport import endpoint, listening
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.launch import Role
@@ -77,14 +77,14 @@ def test_acceptor_reports_a_reachable_address(listen: str) -> None:
 
 def test_wildcard_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
-    with endpoint.listen("[::]:0") as listener:
+    with listening.listen("[::]:0") as listener:
         assert listener.family == socket.AF_INET
         socket.create_connection(("127.0.0.1", listener.getsockname()[1])).close()
 
 
 VANISHED = """
 import socket, subprocess
-from paceline.transport import channel
+from paceline.transport import listening, channel
 from paceline_core.errors import PeerLost
 
 def loopback(state):

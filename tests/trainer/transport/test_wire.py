@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.transport import endpoint
+from paceline.transport import endpoint, listening
 from paceline.transport.channel import SMALL_BYTES, Channel
 from paceline.transport.frames import HEADER_BYTES, FrameKind, Header
 from paceline.transport.tls_contexts import ServerContext
@@ -95,7 +95,7 @@ def test_slow_tls_reader_does_not_time_out(tmp_path: Path) -> None:
     """The timeout limits time without progress, not the whole transfer."""
     credential_files.write(tmp_path, "test", ["ps-0"], 1)
     payload, received = bytes(12 << 20), []
-    with endpoint.listen("127.0.0.1:0") as listener:
+    with listening.listen("127.0.0.1:0") as listener:
 
         def read_slowly() -> None:
             secure = endpoint.secured(listener.accept()[0], ServerContext(str(tmp_path / "ps-0")))

@@ -7,6 +7,7 @@ from paceline._torch import compat
 
 QUEUE_CALLBACK = "torch.autograd:Variable._execution_engine.queue_callback"
 CURRENT_NODE = "torch._C:_current_autograd_node"
+GRAPH_TASK = "torch._C:_current_graph_task_id"
 WILL_EXECUTE = "torch._C:_will_engine_execute_node"
 FEATURE = "all-reduce"  # A script that clips gradients after backward() relies on their being averaged by then.
 
@@ -24,6 +25,12 @@ def after_backward(callback: Callable[[], None]) -> None:
 def current_node() -> Any:
     """Return the node that is being executed, or None outside a backward pass."""
     return compat.required(CURRENT_NODE, FEATURE)()
+
+
+def is_in_backward() -> bool:
+    """Return True if the calling thread runs a backward pass."""
+    task = compat.optional(GRAPH_TASK, "a device's waits within backward passes are not measured")
+    return task is not None and task() != -1
 
 
 def is_partial_backward(root: Any) -> bool:

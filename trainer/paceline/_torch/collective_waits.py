@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from paceline._torch import compat
+from paceline._torch.fail_safe import fail_safe
 from paceline._torch.module_hooks import never_compiled
 from paceline._torch.process_groups import C10D
 
@@ -29,7 +30,8 @@ HOOK_ID = 0x70616365  # Any number that no other hook of a process group has.
 GROUPS = f"{C10D}:_world"
 
 
-def observe(begin: Callable[[], bool], end: Callable[[], None]) -> None:
+@fail_safe("waits for collectives")
+def observe(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
     """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True."""
     for owner, names in WAITS.items():
         for name in names:
@@ -38,24 +40,27 @@ def observe(begin: Callable[[], bool], end: Callable[[], None]) -> None:
                 setattr(compat.find(owner), name, _observed(method, lambda _: begin(), end))
 
 
-def observe_streams(stream_class: Any, begin: Callable[[Any], bool], end: Callable[[], None]) -> None:
+@fail_safe("waits of streams")
+def observe_streams(stream_class: Any, begin: Callable[[Any], bool | None], end: Callable[[], None]) -> None:
     """Call `begin` with a stream before it is made to wait for another, and `end` after it if that returned True."""
     with suppress(TypeError):  # The class of another vendor may be closed to changes.
         stream_class.wait_event = _observed(stream_class.wait_event, begin, end)
 
 
-def observe_synchronous(begin: Callable[[], bool], end: Callable[[], None]) -> None:
+@fail_safe("synchronous collectives")
+def observe_synchronous(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
     """Call `begin` and `end` in the same way around the existing groups' synchronous collectives, if torch has hooks.
 
     On a device, those run in the current stream, and return nothing to wait for.
     """
     begun = set[int]()
 
+    @fail_safe("synchronous collectives")
     def before(operation: Any) -> None:
         if not operation.async_op and begin():
             begun.add(threading.get_ident())
 
-    def after(_: Any) -> None:
+    def after(*_: Any) -> None:
         if threading.get_ident() in begun:
             begun.remove(threading.get_ident())
             end()
@@ -66,7 +71,9 @@ def observe_synchronous(begin: Callable[[], bool], end: Callable[[], None]) -> N
             group.register_post_hook(HOOK_ID, never_compiled(after))
 
 
-def _observed(method: Callable[..., Any], begin: Callable[[Any], bool], end: Callable[[], None]) -> Callable[..., Any]:
+def _observed(
+    method: Callable[..., Any], begin: Callable[[Any], bool | None], end: Callable[[], None]
+) -> Callable[..., Any]:
     @wraps(method)
     def wait(self: Any, *arguments: Any, **keywords: Any) -> Any:
         if torch.compiler.is_compiling() or not begin(self):
@@ -79,6 +86,7 @@ def _observed(method: Callable[..., Any], begin: Callable[[Any], bool], end: Cal
     return wait
 
 
+@fail_safe("the number of collectives")
 def operation_count() -> int | None:
     """Return the number of operations that all process groups have issued, or None if one of them does not say."""
     world = compat.find(GROUPS)

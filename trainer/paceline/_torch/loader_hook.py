@@ -4,13 +4,17 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+import torch
+
 from paceline._torch import compat
+from paceline._torch.fail_safe import fail_safe
 
 LOADER_ITERATOR = "torch.utils.data.dataloader:_BaseDataLoaderIter"
 
 
-def observe_batches(draw: Callable[[Any, Callable[[], Any]], Any]) -> None:
-    """Make every DataLoader's iterator return `draw(iterator, next_batch)`, including those that exist already."""
+@fail_safe("data loading")
+def observe_batches(begin: Callable[[Any], bool | None], end: Callable[[Any], None]) -> None:
+    """Call `begin` with a loader's iterator before each draw and, if it returns True, `end` with the batch or None."""
     iterator = compat.optional(LOADER_ITERATOR, "the time in DataLoaders is not measured")
     if iterator is None:
         return
@@ -18,6 +22,13 @@ def observe_batches(draw: Callable[[Any, Callable[[], Any]], Any]) -> None:
 
     @wraps(original)
     def next_batch(self: Any) -> Any:
-        return draw(self, lambda: original(self))
+        if torch.compiler.is_compiling() or not begin(self):
+            return original(self)
+        batch = None
+        try:
+            batch = original(self)
+        finally:
+            end(batch)
+        return batch
 
     iterator.__next__ = next_batch

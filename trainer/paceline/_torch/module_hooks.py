@@ -10,6 +10,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from paceline._torch import compat
+from paceline._torch.fail_safe import fail_safe
 
 Hook = Callable[..., Any]
 SKIP_FRAME_APIS = [
@@ -29,6 +30,7 @@ class Hooks(OrderedDict[int, Any]):
         return OrderedDict((key, hook) for key, hook in self.items() if key not in self.own).__reduce_ex__(protocol)
 
 
+@fail_safe("forward passes")
 def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
     """Call `before` and `after` around the module's forward pass. `before` gets the keyword arguments too."""
     key = _register(module, "_forward_pre_hooks", never_compiled(before))
@@ -44,17 +46,21 @@ class FirstTrainedModule:
     """A search for the model: the first module with trainable parameters that is called with gradients enabled."""
 
     def __init__(self) -> None:
-        self.found: torch.nn.Module | None = None
+        self._found: torch.nn.Module | None = None
         self._handle = torch.nn.modules.module.register_module_forward_pre_hook(never_compiled(self._called))
 
-    def stop(self) -> None:
-        """Remove the hook, which runs for every module."""
+    def take(self) -> torch.nn.Module | None:
+        """End the search, whose hook runs for every module, and hand over its result."""
         self._handle.remove()
+        found = self._found
+        self._found = None
+        return found
 
+    @fail_safe("forward passes")
     def _called(self, module: torch.nn.Module, _: Any) -> None:
         if torch.is_grad_enabled() and any(parameter.requires_grad for parameter in module.parameters()):
-            self.found = module
-            self.stop()
+            self._found = module
+            self._handle.remove()
 
 
 def _register(module: torch.nn.Module, table: str, hook: Hook) -> int:
@@ -76,12 +82,17 @@ def never_compiled(hook: Hook) -> Hook:
     def call(*arguments: Any) -> Any:
         return None if torch.compiler.is_compiling() else hook(*arguments)
 
-    # torch.compiler.disable would fail for a hook that is traced with fullgraph=True.
+    skip_frames(call)  # torch.compiler.disable would fail for a hook that is traced with fullgraph=True.
+    return call
+
+
+@fail_safe("compiled models")
+def skip_frames(function: Hook) -> None:
+    """Keep torch.compile from compiling a function, and all that it calls, when it runs between graphs."""
     apis = [compat.optional(name, "forward and backward of compiled models are not timed") for name in SKIP_FRAME_APIS]
     if all(api is not None for api in apis):
         set_strategy, strategy, skip = apis
-        set_strategy(call.__code__, strategy(skip, skip))
-    return call
+        set_strategy(function.__code__, strategy(skip, skip))
 
 
 def _redirect_handles(old: OrderedDict[int, Hook], new: Hooks) -> None:

@@ -13,6 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from paceline._torch.introspection import callers
+from paceline._torch.module_hooks import skip_frames
 from paceline_core.errors import UsageError
 
 ADDED_LATE = (
@@ -45,6 +46,7 @@ def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:
                 return None
         return hook(optimizer, args, kwargs)
 
+    skip_frames(call)
     return call
 
 

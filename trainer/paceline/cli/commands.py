@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import __version__, manifest
-from paceline.cli import cluster_options, project_defaults, script_options
+from paceline.cli import cluster_options, observe_command, project_defaults, script_options
 from paceline.files import private_writing
 from paceline.manifest import scripts
 from paceline.terminal import slow_work, standard_streams
@@ -33,6 +33,7 @@ PROFILE_TIMEOUT = 120
 LONGEST = 2000  # Characters printed per message.
 EXAMPLES = (
     "examples:\n"
+    "  paceline observe -- COMMAND    run a training with its own launcher, and say what slows it down\n"
     "  paceline run training.yaml     train on this machine and print the live page's URL\n"
     "  paceline submit train.py -f    send this folder to the cluster, train there and follow the logs\n"
     "  paceline download train        fetch the results of a training that was submitted with --storage\n"
@@ -101,6 +102,7 @@ def _parser() -> argparse.ArgumentParser:
     validate = commands.add_parser("validate", help="validate manifests")
     validate.add_argument("files", nargs="+", type=_given, metavar="FILE", help="YAML files; - reads standard input")
     validate.set_defaults(command=_validate)
+    observe_command.add_options(commands.add_parser("observe", help="diagnose a job that another launcher starts"))
     run = commands.add_parser("run", help="run a training on this machine")
     run.add_argument(
         "file",
@@ -333,13 +335,14 @@ def _doctor(options: argparse.Namespace) -> int:
 
 def _top(options: argparse.Namespace) -> int:
     from paceline.cli.top import Options, top
-    from paceline.cli.web import web
     from paceline.client.selection import find
 
     if options.web and (options.once or options.output != "text"):
         raise SpecError(["--web cannot be combined with --once or --output"])
     source = find(options.training, options.namespace, _kubectl(options), active_first=True)
     if options.web:
+        from paceline.cli.web import web
+
         web(source)
     else:
         top(source, Options(options.once, options.output, by_lag=options.sort == "lag"))

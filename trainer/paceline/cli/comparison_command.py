@@ -59,7 +59,7 @@ def _read(run: Run, letter: str) -> ComparedRun:
     training = report_command.training_of(run)
     return ComparedRun(
         letter,
-        printable(run.folder.resolve().name),
+        printable(Path(run.name).resolve().name),
         snapshot.phase,
         formatting.size(training.spec) if training else "",
         result.duration_seconds,

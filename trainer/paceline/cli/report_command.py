@@ -11,7 +11,7 @@ from paceline.manifest.redaction import redacted
 from paceline.reports import code_sections, formatting, heat_map, machine, rendering, sections, steps_csv
 from paceline.reports.sections import Facts, Section
 from paceline.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
-from paceline.reports.sources.run_folders import Run
+from paceline.reports.sources.run_folders import ObservedRun, Run
 from paceline.reports.sources.training_source import Snapshot
 from paceline.terminal import standard_streams
 from paceline.terminal.text import printable, printable_lines
@@ -57,7 +57,7 @@ def page(run: Run) -> tuple[str, int]:
     facts = facts_of(snapshot, result, training, run)
     text = rendering.render(
         rendering.REPORT,
-        name=result.training or (training.metadata.name if training else run.folder.name),
+        name=result.training or (training.metadata.name if training else Path(run.name).name),
         kind=formatting.size(training.spec) if training else "",
         phase=snapshot.phase,
         tone=_tone(snapshot, facts),
@@ -222,6 +222,8 @@ def training_of(run: Run) -> DistributedTraining | None:
 
 
 def _manifest(run: Run) -> str:
+    if isinstance(run, ObservedRun):
+        return ""
     try:
         return printable_lines(redacted(run.written()), MANIFEST_LINES)
     except SpecError as error:

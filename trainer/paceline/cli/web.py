@@ -3,8 +3,13 @@
 import time
 
 from paceline.client.cluster_training import ClusterTraining
-from paceline.reports.sources.run_folders import Run
+from paceline.reports import live, rendering, steps_csv
+from paceline.reports.sources.observed_run import spec_of
+from paceline.reports.sources.run_folders import ObservedRun, Run
 from paceline.reports.sources.training_source import TrainingSource
+from paceline.reports.step_history import Drawn
+from paceline.telemetry.http_pages import REST_FACTOR, Html, serve
+from paceline.telemetry.metrics import DETAILED, Instruments
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 
@@ -12,14 +17,41 @@ PAUSE_SECONDS = 2.0
 
 
 def web(source: TrainingSource) -> None:
-    """Print the URL. For a training in a cluster, forward a port until it ends or until Ctrl-C. Raises SpecError."""
-    if isinstance(source, Run):
+    """Print the URL. Unless a local run serves it, stay until the training ends or until Ctrl-C. Raises SpecError."""
+    if isinstance(source, ObservedRun):
+        _serve(source)
+    elif isinstance(source, Run):
         address = source.watch()
         if address is None or not source.is_active():
             raise SpecError([f"{source.name}: has ended; use `paceline report` to view it"])
         print(printable(f"watch  {address}"))
     elif isinstance(source, ClusterTraining):
         _forward(source)
+
+
+def _serve(source: ObservedRun) -> None:
+    """Serve an observed job's page from its folder, on the machine where this command runs."""
+    page = _render(source)
+    if page is None:
+        raise SpecError([f"{source.name}: is not training; try again after its first step, or use `paceline report`"])
+    pages = [page]
+    server = serve("127.0.0.1:0", Instruments((), {}, DETAILED), {"/": lambda: pages[0]})
+    print(f"watch  http://127.0.0.1:{server.server_address[1]}/   (Ctrl-C to stop)", flush=True)
+    while not source.snapshot().ended:
+        began = time.monotonic()
+        pages[0] = _render(source) or pages[0]
+        time.sleep(max(PAUSE_SECONDS, REST_FACTOR * (time.monotonic() - began)))
+    print(printable(f"{source.name} has ended"))
+
+
+def _render(source: ObservedRun) -> Html | None:
+    run = source.of(source.root)
+    snapshot = run.snapshot()
+    if (status := snapshot.status) is None or snapshot.ended:
+        return None
+    steps = steps_csv.read(run.folder, len(status.workers), rounds=True)
+    spec = spec_of(len(status.workers))
+    return Html(live.page(spec, status, Drawn(steps, (), 0.0), (), run.code(), snapshot.message), rendering.policy())
 
 
 def _forward(source: ClusterTraining) -> None:

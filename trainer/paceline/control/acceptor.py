@@ -14,7 +14,7 @@ from paceline.control.membership import superseded
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.terminal.text import printable
-from paceline.transport import endpoint
+from paceline.transport import endpoint, listening
 from paceline.transport.bounded_connections import BoundedConnections
 from paceline.transport.channel import Channel, error_to_wire
 from paceline.transport.connections import SERVER, WORKER, ConnectionKind, opened
@@ -59,7 +59,7 @@ class Acceptor:
         self._peers = {WORKER: range(launch.world_size), SERVER: range(launch.spec.server.replicas)}
         self._training = bytes.fromhex(launch.training_id)
         self._tls = ServerContext(launch.tls) if launch.tls else None
-        self._listener = endpoint.listen(launch.listen)
+        self._listener = listening.listen(launch.listen)
         self._channels: set[Channel | None] = set()
         self._open: Counter[tuple[str, int]] = Counter()  # Connections being served, by kind and peer.
         self._logged = set[tuple[str, str]]()

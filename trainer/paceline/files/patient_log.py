@@ -39,8 +39,9 @@ def retry_on_full_disk(action: Callable[[], T], is_over: Callable[[], bool]) -> 
 class BufferingLog:
     """A log file, truncated unless `appends` is set. Methods raise OSError, but for a full disk only if it persists."""
 
-    def __init__(self, path: Path, appends: bool = False) -> None:
+    def __init__(self, path: Path, appends: bool = False, waits: bool = True) -> None:
         self._path = path
+        self._waits = waits  # For a full disk to get space.
         self._file = path.open("ab" if appends else "wb", buffering=0)
         self._waiting = bytearray()
         self._since = 0.0  # When the disk was found to be full.
@@ -51,6 +52,8 @@ class BufferingLog:
         try:
             self._write_waiting()
         except OSError as error:
+            if not self._waits:
+                raise
             self._handle_error(error)
         else:
             self._since = 0.0

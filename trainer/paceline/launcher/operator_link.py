@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.launcher.pod_output import start_without_signals
-from paceline.transport import endpoint
+from paceline.transport import listening
 from paceline_core import in_place
 from paceline_core.in_place import Action, Exit, Order, Report
 from paceline_core.timeouts import Timeouts
@@ -173,7 +173,7 @@ def of_pod(environment: Mapping[str, str]) -> OperatorLink | None:
         _cannot_restart(f"{folder} has no valid order")
         return None
     try:
-        listener = endpoint.listen(environment[in_place.ADDRESS])
+        listener = listening.listen(environment[in_place.ADDRESS])
         return OperatorLink(folder, order.attempt, listener, Timeouts.from_environment(environment))
     except OSError as error:
         _cannot_restart(error)

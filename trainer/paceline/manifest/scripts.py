@@ -36,6 +36,12 @@ def is_script(path: str | Path) -> bool:
     return Path(path).suffix == ".py"
 
 
+def name_of(text: str) -> str:
+    """Turn a text, such as a script's name, into a valid name of a training."""
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
+    return (name if name[:1].isalpha() else f"training-{name}")[:LONGEST_NAME].rstrip("-")
+
+
 @dataclass(frozen=True)
 class Script:
     """A Python script and the size of its training.
@@ -77,13 +83,14 @@ class Script:
         if self.collect_garbage_every is not None:
             spec["workers"]["collectGarbageEverySteps"] = self.collect_garbage_every
         spec["workers"]["template"] = {"spec": self._pod()}
-        document = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": self._name()}, "spec": spec}
+        document = {
+            "apiVersion": API_VERSION,
+            "kind": KIND,
+            "metadata": {"name": name_of(Path(self.path).stem)},
+            "spec": spec,
+        }
         validation.training(document)
         return document
-
-    def _name(self) -> str:
-        name = re.sub(r"[^a-z0-9]+", "-", Path(self.path).stem.lower()).strip("-")
-        return (name if name[:1].isalpha() else f"training-{name}")[:LONGEST_NAME].rstrip("-")
 
     def _pod(self) -> dict[str, Any]:
         path = Path(self.path).as_posix()

@@ -17,7 +17,14 @@ from paceline_core.spec import TrainingSpec
 HERE = ("training", "finished")  # The states in which a worker counts as present.
 
 
-def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str], code: Sequence[CodeView] = ()) -> str:
+def page(
+    spec: TrainingSpec,
+    status: Status,
+    drawn: Drawn,
+    logs: Sequence[str],
+    code: Sequence[CodeView] = (),
+    notice: str = "",
+) -> str:
     """Render the live page as HTML. `logs` names the processes whose logs the page offers."""
     steps = drawn.curves
     steps.workers = {w.worker: _newest(w) for w in status.workers if w.step_seconds is not None}
@@ -28,7 +35,7 @@ def page(spec: TrainingSpec, status: Status, drawn: Drawn, logs: Sequence[str], 
         kind=formatting.size(spec),
         phase=formatting.phase(status),
         tone=_tone(status),
-        headline=[formatting.sentence(text) for text in _headline(status, drawn.quiet_seconds)],
+        headline=[formatting.sentence(text) for text in (*_headline(status, drawn.quiet_seconds), notice) if text],
         tiles=list(_tiles(status)),
         sections=[section for section in _sections(facts, drawn) if section is not None],
         logs=logs,
@@ -92,7 +99,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
         f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
     ]
     if status.is_stalled:
-        sentences.append(f"no update for {formatting.duration(quiet)}")
+        sentences.append(f"no update for {formatting.duration(quiet)}" if quiet else "no update in the last seconds")
     if not (status.version or status.missing or status.finished):
         sentences.append("no update yet")
     if status.version and len(sentences) == 1:

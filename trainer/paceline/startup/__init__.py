@@ -17,6 +17,10 @@ def environment(variables: Mapping[str, str]) -> dict[str, str]:
     """
     if variables.get(PREFIX + "ROLE") != "worker":
         return dict(variables)
+    return with_hooks(variables) | {"PYTHONHASHSEED": variables.get("PYTHONHASHSEED") or HASH_SEED}
+
+
+def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment with this folder first on PYTHONPATH."""
     paths = [str(Path(__file__).parent), *filter(None, [variables.get("PYTHONPATH")])]
-    hash_seed = variables.get("PYTHONHASHSEED") or HASH_SEED
-    return {**variables, "PYTHONPATH": os.pathsep.join(paths), "PYTHONHASHSEED": hash_seed}
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}

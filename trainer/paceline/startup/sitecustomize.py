@@ -9,7 +9,12 @@ authenticated store instead of an open port, and the script's steps are measured
 replaced with one that starts no further processes.
 
 In every topology, torchmetrics is watched where it combines the workers' states.
+
+Under `paceline observe`, none of that applies, and the hooks only start the measuring. Any Python that the observed
+command starts loads this file, so it must import in old versions too.
 """
+
+from __future__ import annotations
 
 import gc
 import importlib.util
@@ -22,12 +27,12 @@ from functools import partial, wraps
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
-import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
+if TYPE_CHECKING:
+    Run = Callable[[ModuleType], None]
 
-Run = Callable[[ModuleType], None]
 TORCH = "torch"
 DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
 PIPELINE = "torch.distributed.pipelining.stage"
@@ -47,15 +52,17 @@ class _Finder(MetaPathFinder):
         self._ways = ways
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        hook = self._ways.pop(name, None)
-        if hook is None:
-            return None
-        if not self._ways:
-            sys.meta_path.remove(self)
-        spec = PathFinder.find_spec(name, path, target)
+        spec = PathFinder.find_spec(name, path, target) if name in self._ways else None
         if spec is not None and spec.loader is not None:
-            spec.loader.exec_module = hook(spec.loader.exec_module)  # type: ignore[method-assign,assignment]
+            spec.loader.exec_module = partial(self._execute, name, spec.loader.exec_module)  # type: ignore[method-assign]
         return spec
+
+    def _execute(self, name: str, run: Run, module: ModuleType) -> None:
+        """Use the hook up only now, because libraries look for torch without importing it."""
+        hook = self._ways.pop(name, None)
+        if not self._ways and self in sys.meta_path:
+            sys.meta_path.remove(self)
+        (run if hook is None else hook(run))(module)
 
 
 class _LibraryFinder(_Finder):
@@ -103,7 +110,7 @@ def _with_our_rendezvous(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         run(module)
         if IN_RING:
-            _measure(module.DistributedDataParallel)
+            _measure(module.DistributedDataParallel, _training)
             _allow_init_after_distribute(sys.modules["torch.distributed"])
             _outlast_stall_limit(sys.modules["torch.distributed.distributed_c10d"])
         # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
@@ -170,12 +177,31 @@ def _with_known_stage(run: Run) -> Run:
         @wraps(original_init)
         def init(self: Any, *arguments: Any, **keywords: Any) -> None:
             original_init(self, *arguments, **keywords)
-            if _joining and (training := _training()) is not None:
-                training.machine.set_stage(getattr(self, "group_rank", 0))  # One rank may hold several stages.
+            if (worker := _training() if _joining else _observed_rank()) is not None:
+                worker.machine.set_stage(getattr(self, "group_rank", 0))  # One rank may hold several stages.
 
         module._PipelineStageBase.__init__ = init
 
     return exec_module
+
+
+def _with_observation(run: Run) -> Run:
+    def exec_module(module: ModuleType) -> None:
+        run(module)
+        try:
+            from paceline.observe.rank import ObservedRank
+
+            _observed.append(ObservedRank())
+            _measure(module.nn.parallel.DistributedDataParallel, _observed_rank)
+        except Exception as error:
+            cure = "; install Paceline in that environment" if isinstance(error, ModuleNotFoundError) else ""
+            print(f"paceline: {sys.executable} runs without being measured: {error!r}{cure}", file=sys.stderr)
+
+    return exec_module
+
+
+def _observed_rank() -> Any:
+    return _observed[0] if _observed else None
 
 
 def _training() -> Any:
@@ -200,10 +226,13 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
             _warn_of_own_group()
         yield from original(url, **options)
         return
+    has_own_port = url.startswith("env:") and os.environ.get("MASTER_PORT") != COORDINATOR.rpartition(":")[2]
+    if IN_RING and has_own_port and (helper := _as_helper(world_size)) is not None:
+        yield helper
+        return
     _joining.append(url)
     training = _training()
     timeout = None if isinstance(options.get("timeout"), _DefaultTimeout) else options.get("timeout")
-    has_own_port = url.startswith("env:") and os.environ.get("MASTER_PORT") != COORDINATOR.rpartition(":")[2]
     if is_spawned and has_own_port and training.launch.world_size == 1:
         # The only worker's children form their own group, and the first of them is measured.
         if rank == 0:
@@ -213,6 +242,18 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
     store = training.torch_store(timeout, rank, world_size)
     yield store, training.launch.ordinal, training.launch.world_size
     raise RuntimeError("Unable to perform re-rendezvous using env:// method")  # torch's handler does the same.
+
+
+def _as_helper(world_size: int | None) -> tuple[Any, int, int] | None:
+    """Return the store, rank and world size for a joined worker's child, or None in any other process."""
+    from paceline.backends.native.process_counts import store_of_helper
+    from paceline_core.launch import Launch
+
+    launch = Launch.from_environment(os.environ)
+    if launch is None or world_size not in (None, launch.world_size):
+        return None
+    store = store_of_helper(launch, os.environ.get("MASTER_PORT", ""))
+    return None if store is None else (store, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 
 
 def _warn_of_own_group() -> None:
@@ -225,14 +266,14 @@ def _warn_of_own_group() -> None:
         script_warnings.warn(OWN_GROUP)
 
 
-def _measure(ddp_class: Any) -> None:
+def _measure(ddp_class: Any, find_worker: Callable[[], Any]) -> None:
     original_init = ddp_class.__init__
 
     @wraps(original_init)
     def init(self: Any, *arguments: Any, **keywords: Any) -> None:
         original_init(self, *arguments, **keywords)
-        if (training := _training()) is not None:
-            training.observe_ddp(self)
+        if (worker := find_worker()) is not None:
+            worker.observe_ddp(self)
 
     ddp_class.__init__ = init
 
@@ -290,9 +331,12 @@ def _run_the_hidden_one() -> None:
 
 
 _joining: list[str] = []  # It is not empty once the script has called init_process_group.
+_observed: list[Any] = []  # Under `paceline observe`: the ObservedRank, once torch is imported.
 IN_RING = "MASTER_ADDR" in os.environ
 COORDINATOR = f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
 if os.environ.get("PACELINE_ROLE") == "worker":
+    import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
+
     _replace_launcher()
     ways: dict[str, Callable[[Run], Run]] = {TORCH: _without_collecting}
     # An elastic agent that the script starts itself has its own run ID and rendezvous.
@@ -304,4 +348,7 @@ if os.environ.get("PACELINE_ROLE") == "worker":
     elif "LOCAL_RANK" in os.environ:
         ways["accelerate.state"] = _alone_without_a_group
     sys.meta_path.insert(0, _Finder(ways))
+elif "PACELINE_OBSERVE" in os.environ and "PACELINE_ROLE" not in os.environ:
+    ways = {TORCH: _with_observation}
+    sys.meta_path[:0] = _Finder(ways), _LibraryFinder({PIPELINE: _with_known_stage})
 _run_the_hidden_one()

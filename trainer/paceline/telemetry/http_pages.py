@@ -28,7 +28,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from paceline.telemetry import json_text
 from paceline.telemetry.metrics import PEERS_REJECTED, Instruments
 from paceline.transport.bounded_connections import BoundedConnections
-from paceline.transport.endpoint import listen
+from paceline.transport.listening import listen
 
 METHOD = "GET"
 HTML = "text/html; charset=utf-8"

@@ -4,6 +4,7 @@ Histograms are classic, units are base units, and workers and servers are labele
 determines which metrics a training exports.
 """
 
+import copy
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
@@ -11,6 +12,8 @@ from importlib.metadata import PackageNotFoundError, version
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.metrics_core import Metric as Family
 
+from paceline.telemetry.reported_step import ReportedStep
+from paceline_core.diagnosis.samples import summed
 from paceline_core.metric_series import Metric, MetricKind, exported
 from paceline_core.modes import NOT_WAITING, WAITING, names
 from paceline_core.spec import Level
@@ -382,6 +385,12 @@ class Instruments:
         self._families = {m: self._make(m, tuple(constant)) for m in exported(declared, level)}
         self._children: dict[tuple[Metric, tuple[str, ...]], Counter | Gauge | Histogram] = {}
 
+    def labeled(self, *constant: str) -> "Instruments":
+        """Return a view that records in the same registry, under other values of the constant labels."""
+        view = copy.copy(self)
+        vars(view).update(_constant=constant, _children={})
+        return view
+
     def add(self, metric: Metric, amount: float = 1.0, *labels: str) -> None:
         """Increment a counter."""
         if metric in self._families:
@@ -441,6 +450,19 @@ def of_server(training: str, server: int, level: Level) -> Instruments:
     instruments = Instruments(SERVER, {"training": training, "server": str(server)}, level)
     instruments.set(BUILD, 1, installed("paceline"), installed("torch"), platform.python_version())
     return instruments
+
+
+def count_steps(instruments: Instruments, steps: Sequence[ReportedStep]) -> None:
+    """Add steps to a worker's metrics."""
+    if not steps:
+        return
+    for step in steps:
+        instruments.observe(LATENCY, step.latency)
+    for phase, seconds in phases_at(instruments.level, summed(*(step.phases for step in steps))).items():
+        instruments.add(PHASE, seconds, phase)
+    instruments.add(STEPS, len(steps))
+    instruments.set(STEP, steps[-1].step)
+    instruments.set(LAST_STEP, steps[-1].time)
 
 
 def phases_at(level: Level, phases: Mapping[str, float]) -> Mapping[str, float]:

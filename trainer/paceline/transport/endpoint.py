@@ -7,6 +7,7 @@ import time
 from typing import Any
 
 from paceline.transport.channel import Channel
+from paceline.transport.listening import host_and_port
 from paceline.transport.tls_contexts import ServerContext, client_context
 from paceline_core import limits
 from paceline_core.errors import ProtocolError, Unreachable
@@ -19,23 +20,6 @@ LONGEST_RETRY_SECONDS = 2.0
 RETRY_SHARE = 0.05
 MOVED_SECONDS = 1.0  # The pause before retrying an address at which a different process answered.
 HANDSHAKE_SECONDS = 10.0
-BACKLOG = 512
-
-
-def listen(address: str) -> socket.socket:
-    """Return a listening socket for `host:port`, or the inherited one named by `fd:N`.
-
-    `[::]:port` listens on all addresses of this machine, both IPv4 and IPv6 where available.
-    """
-    if address.startswith("fd:"):
-        return socket.socket(fileno=int(address[3:]))
-    host, port = _host_and_port(address)
-    if host == "::":
-        if socket.has_dualstack_ipv6():
-            return socket.create_server((host, port), family=socket.AF_INET6, backlog=BACKLOG, dualstack_ipv6=True)
-        host = "0.0.0.0"
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return socket.create_server((host, port), family=family, backlog=BACKLOG)
 
 
 def address_of(listener: socket.socket) -> str:
@@ -63,7 +47,7 @@ def connect(
     limit = start + connect_timeout
     while True:
         try:
-            raw = socket.create_connection(_host_and_port(address), timeout=HANDSHAKE_SECONDS)
+            raw = socket.create_connection(host_and_port(address), timeout=HANDSHAKE_SECONDS)
             return _channel(raw, tls, training, peer, timeout)
         except ssl.SSLCertVerificationError as error:
             if not (moves or _has_host_name(address)) or time.monotonic() > limit:
@@ -113,15 +97,9 @@ def shake_hands(connection: socket.socket, training: bytes) -> tuple[Channel, fr
         raise ProtocolError("no_credential", f"no connection: {error}") from error
 
 
-def _host_and_port(address: str) -> tuple[str, int]:
-    """Split `host:port`. An IPv6 address is written in brackets."""
-    host, _, port = address.rpartition(":")
-    return host.removeprefix("[").removesuffix("]"), int(port)
-
-
 def _has_host_name(address: str) -> bool:
     try:
-        ipaddress.ip_address(_host_and_port(address)[0])
+        ipaddress.ip_address(host_and_port(address)[0])
     except ValueError:
         return True
     return False

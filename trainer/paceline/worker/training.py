@@ -379,6 +379,7 @@ class Training:
     def _joined(self, native: bool) -> None:
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
+        process_counts.mark_joined()
         self._progress.start(native)
         self.machine.set_up(is_distributed=not native)
 

@@ -7,7 +7,7 @@ from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis import explanation, samples, what_if
 from paceline_core.diagnosis.baseline import Baseline
 from paceline_core.diagnosis.findings import Cause, Finding
-from paceline_core.diagnosis.measurements import Work, WorkerFacts
+from paceline_core.diagnosis.measurements import Work, WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Lines, Samples, WorkerSamples
 from paceline_core.diagnosis.slowdowns import Slowdown, Slowdowns
 from paceline_core.diagnosis.what_if import Losses
@@ -74,7 +74,7 @@ class Analysis:
         if self._slowdowns.current is not None and not was_slow:
             before = self._at_blocks[0] or self._at_blocks[-1]
             self._earlier = samples.mean(each.per_step(each.lines) for each in before)
-        self._at_blocks.append([self.samples[rank].whole for rank in samples.spread_over(range(len(self.samples)))])
+        self._at_blocks.append([self.samples[rank].whole for rank in samples.spread_over(reporting(self._facts))])
 
     def _analyze(self, number: int, stages: Mapping[int, Mapping[int, Work]]) -> None:
         step = what_if.analyze(stages, self._baseline, self._in_lockstep)

@@ -1,5 +1,6 @@
 """The inputs of the diagnosis: each worker's steps and facts."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -65,8 +66,15 @@ class WorkerFacts:
     cpu: CpuUse = field(default_factory=CpuUse)
     script: ScriptSetup = field(default_factory=ScriptSetup)
     slowest_server: int | None = None
+    is_observed: bool = False  # By `paceline observe`, which has no settings that change a training.
+    is_missing: bool = False  # It has reported nothing.
 
     @property
     def is_throttled(self) -> bool:
         """Return True if the worker often reaches its CPU limit."""
         return (self.throttled or 0.0) >= THROTTLED
+
+
+def reporting(facts: Sequence[WorkerFacts]) -> Sequence[int]:
+    """Return the ranks that have reported, or all if none has."""
+    return [rank for rank, each in enumerate(facts) if not each.is_missing] or range(len(facts))

@@ -1,32 +1,28 @@
 """The backend for a script that uses torch.distributed itself. It only provides the rendezvous and measures."""
 
-from collections.abc import Collection, Sequence
+import os
+from collections.abc import Collection
 from datetime import timedelta
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 from torch.nn.parallel import DistributedDataParallel
 
-from paceline._torch import autograd, sharding
-from paceline._torch import device as devices
 from paceline._torch.gloo_sockets import connections_since, sockets
-from paceline._torch.module_hooks import FirstTrainedModule
-from paceline._torch.optimizer_hooks import on_any_step
 from paceline.backends.all_reduce.member import RingMember, meet
 from paceline.backends.base import Backend, WorkerContext
 from paceline.backends.native.final_models import DIFFERENT_MODELS, FinalModels
-from paceline.backends.native.loaders import TimedLoaders
 from paceline.backends.native.replicated_model import ReplicatedModel
-from paceline.backends.native.waits import CollectiveWaits
 from paceline.control.collectives.rendezvous_store import RendezvousStore
-from paceline.control.own_process import OwnProcess
-from paceline.model.description import gradient_bytes, model_alone, trained_parameters
+from paceline.model.description import gradient_bytes, model_alone
 from paceline.model.signature import Signature
 from paceline.telemetry.worker.phase_hooks import Observer
+from paceline.telemetry.worker.script_hooks import ScriptHooks, TrainedModel
 from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.telemetry.worker.wait_time import Waiting
 from paceline.terminal import script_warnings
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
@@ -62,9 +58,8 @@ NO_MODEL = Signature("", (), (), (), (), (), (), {})  # Workers may hold differe
 class NativeBackend(Backend):
     """One worker of a torch.distributed script.
 
-    Measuring starts with the first DDP model, or else with the first optimizer step. Steps are those of the optimizers
-    that update the same parameters. `timeout` is the script's own choice, if it made one. `miscount` says how the
-    script's rank or world size differs from the launch's.
+    `timeout` is the script's own choice, if it made one. `miscount` says how the script's rank or world size differs
+    from the launch's.
     """
 
     def __init__(self, context: WorkerContext, timeout: timedelta | None, miscount: str | None = None) -> None:
@@ -79,20 +74,14 @@ class NativeBackend(Backend):
         if miscount is not None:
             self._warn_on_one_worker("miscount", miscount)
         self._final = FinalModels()
-        self._own = OwnProcess()
         self._other_sockets = sockets()
         self._member: RingMember | None = None
-        self._waits: CollectiveWaits | None = None
-        self._loaders: TimedLoaders | None = None
         self._replicated: ReplicatedModel | None = None
-        self._first_module = FirstTrainedModule()
-        self._parameters: Sequence[torch.Tensor] = ()
+        self._model = TrainedModel()
         self._gradient_bytes = 0
-        self._times_backward = autograd.can_time_backward()
-        self._is_in_backward = False
-        self._trains_model = WeakKeyDictionary[torch.optim.Optimizer, bool]()
+        self._optimizers = WeakSet[torch.optim.Optimizer]()
         self._early_values: dict[str, Any] = {}  # Reported before measuring started.
-        self._step_hooks = on_any_step(self._before_step, self._after_step)
+        self._hooks = ScriptHooks(self.telemetry, self, os.getpid())
 
     def torch_store(self) -> RendezvousStore:
         """Return the coordinator's store."""
@@ -102,9 +91,7 @@ class NativeBackend(Backend):
         """Stop observing, because the script calls paceline.distribute(), and return the store."""
         if self._member is not None:
             raise UsageError(STEPPED_EARLY if self._replicated is None else REDUCED_TWICE)
-        self._first_module.stop()
-        for hook in self._step_hooks:
-            hook.remove()
+        self._hooks.remove()
         return self._store
 
     def connections(self) -> Collection[int]:
@@ -113,13 +100,7 @@ class NativeBackend(Backend):
 
     def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
         """Measure the steps of the first DDP model."""
-        if self._member is not None:
-            return
-        self._replicated = replicated = ReplicatedModel(wrapper)
-        signature = model_alone(replicated.module) if replicated.is_whole else NO_MODEL
-        self._start(replicated.module, replicated.parameters, signature)
-        for parameter in replicated.parameters:
-            parameter.register_post_accumulate_grad_hook(self._gradient_ready)
+        self._hooks.observe_ddp(wrapper)
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
@@ -147,10 +128,13 @@ class NativeBackend(Backend):
 
     def leave(self) -> None:
         """Write a DDP model's weights, and disconnect. Raises UsageError if this worker trained alone."""
-        member = self._member or self._start(None, (), NO_MODEL)
+        if self._member is None:
+            self._hooks.start(TrainedModel())
+        member = self._joined
+        waits = self._hooks.waits
         if self._replicated is not None and member.number:
             self._replicated.training_ended(member)
-        elif self.launch.world_size > 1 and member.number > 1 and self._waits and not self._waits.has_communicated:
+        elif self.launch.world_size > 1 and member.number > 1 and waits and not waits.has_communicated:
             raise UsageError(TRAINED_ALONE.format(name=self.launch.name, steps=member.number))
         if self.launch.world_size > 1 and (part := self._final.first_difference(self._store)):
             self._warn_on_one_worker("different-models", DIFFERENT_MODELS % part)
@@ -160,10 +144,13 @@ class NativeBackend(Backend):
         if self._store.add(f"paceline/warned/{topic}", 1) == 1:
             script_warnings.warn("%s", message)
 
-    def _start(
-        self, model: torch.nn.Module | None, parameters: Sequence[torch.Tensor], signature: Signature
-    ) -> RingMember:
-        """Join the ring and start measuring. A script that never steps does so only when it ends."""
+    @property
+    def _joined(self) -> RingMember:
+        assert self._member is not None, "measuring has started"
+        return self._member
+
+    def started(self, model: TrainedModel, observer: Observer) -> Waiting:
+        """Join the ring. A script that never steps does so only when it ends."""
         policy = self.launch.spec.checkpoint
         if policy is not None and policy.optional and self.launch.resume in (None, NEWEST):
             self._warn_on_one_worker("no-checkpoints", HAS_NO_CHECKPOINTS)
@@ -171,75 +158,35 @@ class NativeBackend(Backend):
             raise UsageError(SAVES_ITSELF)
         if self.launch.spec.gradients.encoding is not Encoding.FLOAT32:
             raise UsageError(ENCODES_ITSELF)
-        self._first_module.stop()
-        if model is not None:
-            self._final.add_model(model, is_replicated=self._replicated is None or self._replicated.is_whole)
-        self._parameters = parameters
-        self._gradient_bytes = gradient_bytes(parameters)
-        connections = self.connections() if parameters else ()
-        timed = parameters or [torch.empty(0, dtype=torch.float32, device="cpu")]
-        telemetry = self.telemetry
-        on_backward = self._backward_started if self._times_backward else None
-        module = torch.nn.Module() if model is None else model
-        observer = Observer(module, timed[0].device, telemetry.clock, telemetry.injected_delay, on_backward)
-        member = RingMember(self.launch, observer, signature, telemetry, self._gradient_bytes, None, self._store)
-        member.join(connections, timed[0].device, dist.get_backend() if dist.is_initialized() else "")
+        self._replicated = replicated = None if model.wrapper is None else ReplicatedModel(model.wrapper)
+        signature = model_alone(replicated.module) if replicated and replicated.is_whole else NO_MODEL
+        if model.module is not None:
+            self._final.add_model(model.module, is_replicated=replicated is None or replicated.is_whole)
+        self._model = model
+        self._gradient_bytes = gradient_bytes(model.parameters)
+        connections = self.connections() if model.parameters else ()
+        member = RingMember(self.launch, observer, signature, self.telemetry, self._gradient_bytes, None, self._store)
+        member.join(connections, observer.device, dist.get_backend() if dist.is_initialized() else "")
         member.reporter.report(self._early_values)
         self._member = member
-        telemetry.clock.end_step()  # The script's setup is not part of its first step.
-        if parameters:
-            self._waits = CollectiveWaits(telemetry.clock, member.waiting, observer.device)
-            self._loaders = TimedLoaders(telemetry)
-        return member
+        return member.waiting
 
-    def _backward_started(self) -> None:
-        self._is_in_backward = True
-        autograd.after_backward(self._gradients_computed)
-
-    def _gradient_ready(self, parameter: torch.Tensor) -> None:
-        assert self._member is not None, "the hook is registered after the start"
-        if not self._is_in_backward and self._times_backward:  # A compiled graph may hide the model's own hooks.
-            self._backward_started()
-        self._member.waiting.gradient_ready(parameter)
-
-    def _gradients_computed(self) -> None:
-        self._is_in_backward = False
-        if self._member is None or autograd.current_node() is not None:
-            return
-        if self._replicated is not None:  # DDP's callback is queued after this one, and waits for the other workers.
-            self._member.waiting.begin()
-            autograd.after_backward(self._member.waiting.end)
-        else:  # The gradients were reduced during backward, and those waits count as latency.
-            self.telemetry.clock.gradients_reduced()
-
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if not self._is_measured() or (self._member is None and _only_creates_state(optimizer)):
-            return
-        member = self._member or self._start(self._first_module.found, trained_parameters(optimizer), NO_MODEL)
+    def step_begins(self, optimizer: torch.optim.Optimizer, counts: bool) -> None:
+        """Note what the optimizer trains, for the comparisons of weights."""
+        if optimizer not in self._optimizers:
+            self._optimizers.add(optimizer)
+            self._final.add_optimizer(optimizer)
         if self._replicated is not None:
             self._replicated.step_begins()
-        if self._is_model_step(optimizer):
-            member.waiting.script_ended()
-            if self._replicated is not None:  # The norm of sharded gradients would need a collective.
-                member.steps.sample_norm(self._parameters)
-            member.clock.enter("apply")
+            if counts:  # The norm of sharded gradients would need a collective.
+                self._joined.steps.sample_norm(self._model.parameters)
 
-    def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self._member is None or self._waits is None or not self._is_measured():
-            return
-        self._waits.step_ended()
-        if not self._is_model_step(optimizer):
-            return
-        self._member.step_ended(self._gradient_bytes)
-        if self._loaders is not None:
-            self._loaders.step_ended()
+    def step_ended(self) -> None:
+        """Report a step."""
+        self._joined.step_ended(self._gradient_bytes)
         if self._replicated is not None:
-            self._replicated.step_ended(self._member)
+            self._replicated.step_ended(self._joined)
         self._inject_delay()
-
-    def _is_measured(self) -> bool:
-        """Return False in a DataLoader worker, which inherits the hooks, and while a graph is captured."""
-        return bool(self._own) and not (self._member and devices.is_capturing(self._member.observer.device))
 
     def _inject_delay(self) -> None:
         """Apply the part of --slow that has no hook of its own: the script's loader, or a model that is no module."""
@@ -248,20 +195,5 @@ class NativeBackend(Backend):
             self.telemetry.clock.enter("data")
             delay.pause(Slowed.DATA)
             self.telemetry.clock.enter("other")
-        elif self._replicated is None and self._first_module.found is None:
+        elif self._model.module is None:
             delay.pause(Slowed.COMPUTE)
-
-    def _is_model_step(self, optimizer: torch.optim.Optimizer) -> bool:
-        if optimizer not in self._trains_model:
-            self._final.add_optimizer(optimizer)
-            trained = set(map(id, trained_parameters(optimizer)))
-            self._trains_model[optimizer] = not trained.isdisjoint(map(id, self._parameters))
-        return self._trains_model[optimizer]
-
-
-def _only_creates_state(optimizer: torch.optim.Optimizer) -> bool:
-    """Return True for a step whose learning rates and gradients are all zero, as torch's get_state_dict() makes."""
-    if any(group.get("lr") != 0 for group in optimizer.param_groups):
-        return False
-    gradients = [each.grad for each in trained_parameters(optimizer) if each.grad is not None]
-    return bool(gradients) and not any(each.is_sparse or sharding.local(each).any() for each in gradients)

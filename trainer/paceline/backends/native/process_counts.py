@@ -2,11 +2,16 @@
 
 import os
 from multiprocessing import parent_process
+from typing import Any
 
+import torch.distributed as dist
+
+from paceline.control.collectives.rendezvous_store import RendezvousStore
 from paceline.control.collectives.store_client import StoreClient
 from paceline_core.errors import UsageError
-from paceline_core.launch import Launch
+from paceline_core.launch import PREFIX, Launch
 
+JOINED = PREFIX + "JOINED"
 ONE_PROCESS_EACH = (
     "Paceline starts one process per rank, so remove torch.multiprocessing.spawn() and call its function directly, "
     'with the rank int(os.environ["RANK"]) and init_process_group() without an address, rank or world_size; '
@@ -16,6 +21,7 @@ OWN_GROUP = (
     "the script's child processes form a process group at an address of their own, which the other workers do not "
     f"join. If they train the model: {ONE_PROCESS_EACH}"
 )
+_stores: list[RendezvousStore] = []  # torch keeps no reference to the Python part of a store.
 
 
 def refuse_second_process(launch: Launch, store: StoreClient) -> None:
@@ -24,6 +30,20 @@ def refuse_second_process(launch: Launch, store: StoreClient) -> None:
         return
     if store.differs_from(f"process of {launch.name}.{launch.incarnation}", str(os.getpid())) is not None:
         raise UsageError(f"{launch.name} uses spawn or fork to train in several processes; {ONE_PROCESS_EACH}")
+
+
+def mark_joined() -> None:
+    """Let the processes that this one starts know that it is the worker."""
+    os.environ[JOINED] = str(os.getpid())
+
+
+def store_of_helper(launch: Launch, port: str) -> Any:
+    """Return the store for a group of the workers' children, as dcp.async_save starts them, or None in a worker."""
+    parent = parent_process()
+    if parent is None or os.environ.get(JOINED) != str(parent.pid):
+        return None
+    _stores.append(RendezvousStore(launch, os.getpid() << 32))  # The numbers of its requests are not the worker's.
+    return dist.PrefixStore(f"port-{port}", _stores[-1])
 
 
 def miscount(launch: Launch, rank: int | None, world_size: int | None) -> str | None:

@@ -7,6 +7,7 @@ from paceline._torch.ddp import allows_uneven_inputs
 from paceline._torch.introspection import is_called_from
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.member import RingMember
+from paceline.telemetry.worker.script_hooks import reduced_parameters
 
 PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
 
@@ -18,11 +19,7 @@ class ReplicatedModel:
         self.module = wrapper.module
         self.is_whole = dist.get_world_size(wrapper.process_group) == dist.get_world_size()
         self._wrapper = wrapper
-        self._named = {
-            name: parameter
-            for name, parameter in self.module.named_parameters()
-            if parameter.requires_grad and name not in wrapper.parameters_to_ignore
-        }
+        self._named = reduced_parameters(wrapper)
         self.parameters = list(self._named.values())
         self._since_step = TensorWatcher.quick(self.parameters)
         self._should_agree = self.is_whole

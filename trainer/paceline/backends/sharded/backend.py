@@ -16,7 +16,6 @@ from paceline.backends.all_reduce.member import RingMember, check_same_model, me
 from paceline.backends.all_reduce.save_checks import SaveChecks
 from paceline.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
 from paceline.backends.base import ALREADY_DISTRIBUTED, TrainingBackend, WorkerContext
-from paceline.backends.native.waits import CollectiveWaits
 from paceline.backends.sharded import setup, snapshots
 from paceline.backends.sharded.layout import Layout, data_parallel_ranks
 from paceline.backends.sharded.optimizer import ShardedOptimizer
@@ -29,6 +28,7 @@ from paceline.files.patient_log import retry_on_full_disk
 from paceline.model import sharded_weights, weight_files
 from paceline.model.description import describe, gradient_bytes, trained_parameters
 from paceline.recovery.dry_run import DryRun, dry_run
+from paceline.telemetry.worker.collective_waits import CollectiveWaits
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_metrics import LastStep
 from paceline_core.errors import UsageError

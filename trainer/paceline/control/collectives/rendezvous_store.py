@@ -22,12 +22,12 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
     The training thread, torch's threads and the checkpoint writer take turns, one request at a time.
     """
 
-    def __init__(self, launch: Launch) -> None:
+    def __init__(self, launch: Launch, last_number: int = 0) -> None:
         super().__init__()
         os.environ.setdefault("GLOO_ENABLE_STORE_V2_API", "1")  # gloo then fetches all addresses at once.
         self._lock = threading.Lock()
         self._seconds = launch.start_limit
-        self._number = 0  # The number of the last request.
+        self._number = last_number  # The number of the last request.
         self._least_wait = 0.0  # A lower bound on the timeout of `wait`.
         self.generation = 0  # That of the ring which exists or is being built.
         self._connection = StoreConnection(launch, launch.start_limit)

@@ -8,18 +8,15 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from paceline._torch import collective_waits, thread_stacks
+from paceline._torch import thread_stacks
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.control.own_process import OwnProcess
 from paceline.control.stalls import own_stacks, watchdog
-from paceline.control.stalls.idle_report import MAX_GROUPS, IdleReport
-from paceline.control.stalls.stacks import Stacks
+from paceline.control.stalls.idle_watch import IdleWatch, thread_to_show
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import to_json
 from paceline_core import stalls
@@ -34,7 +31,7 @@ log = logging.getLogger("paceline")
 
 
 class ProgressWatch:
-    """The watch of one worker. Progress is a change of phase or a new collective, so an evaluation can count too.
+    """The watch of one worker.
 
     The training thread starts and stops it, the `progress` thread samples for the watchdog, and HTTP threads call
     `stacks`.
@@ -58,7 +55,7 @@ class ProgressWatch:
 
     def stacks(self) -> dict[str, Any]:
         """Return the body of a worker's /stacks."""
-        stacks = own_stacks.select(thread_stacks.of_all_threads(), self._thread_to_show())
+        stacks = own_stacks.select(thread_stacks.of_all_threads(), thread_to_show(self._training_thread))
         return {"workers": {str(self._launch.ordinal): stacks}}
 
     def start(self, native: bool) -> None:
@@ -83,11 +80,6 @@ class ProgressWatch:
         if self._own and self._thread is not None:
             self._stop.set()
             self._thread.join(SAMPLE_SECONDS)
-
-    def _thread_to_show(self) -> int:
-        """Return the training thread, or the main thread if that has ended."""
-        is_alive = any(thread.ident == self._training_thread for thread in threading.enumerate())
-        return self._training_thread if is_alive else threading.main_thread().ident or 0
 
     def _start_watchdog(self) -> "subprocess.Popen[bytes]":
         """Start the process. Another thread cannot, because the script may fork or change its environment meanwhile."""
@@ -133,34 +125,9 @@ class ProgressWatch:
         """Yield a line for the watchdog on each request. It ends with a report if the worker is idle."""
         # A signal to a thread's ID goes to that thread, and so does not interrupt a system call of the script.
         target = threading.get_native_id() if sys.platform == "linux" else os.getpid()
-        last_progress: object = None
-        last_frames: list[thread_stacks.Frame] = []
-        progressed = moved = 0.0
+        watch = IdleWatch(self._clock, self._limit / 2)
         while True:
-            now = time.monotonic()
-            thread = self._thread_to_show()
-            progress = self._clock.since, collective_waits.operation_count(), ProgressReporter.last_advance
-            report = ""
-            if progress != last_progress:
-                last_progress = progress
-                progressed = moved = now
-            else:
-                threads = thread_stacks.of_all_threads()
-                frames = threads.get(thread, [])
-                if frames != last_frames:
-                    last_frames = frames
-                    moved = now
-                if now - progressed >= self._limit / 2:
-                    stacks = own_stacks.select(threads, thread)
-                    report = to_json(self._report(now - progressed, now - moved, frames, stacks)).decode()
-            yield f"{now - progressed} {target} {thread} {int(self._has_hidden_waits)} {report}\n"
-
-    def _report(self, idle: float, still: float, frames: list[thread_stacks.Frame], stacks: Stacks) -> IdleReport:
-        waiting = own_stacks.is_waiting(frames, self._has_hidden_waits)
-        issued = collective_waits.nccl_operation_counts()
-        if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
-            waiting = True
-        elif issued is not None and not waiting:  # With NCCL, any line that reads a tensor may be waiting.
-            waiting = None
-        counts = issued and dict(islice(issued.items(), MAX_GROUPS))
-        return IdleReport(idle, still, stacks, waiting, self._has_hidden_waits, collectives=counts)
+            thread = thread_to_show(self._training_thread)
+            idle, report = watch.poll(thread, self._has_hidden_waits, ProgressReporter.last_advance)
+            text = "" if report is None else to_json(report).decode()
+            yield f"{idle} {target} {thread} {int(self._has_hidden_waits)} {text}\n"

@@ -1,6 +1,7 @@
 """Find run folders, read their files, and query the runs that are still in progress."""
 
 import os
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from paceline.files import bounded_reading
 from paceline.reports import code_profile, formatting, status_answer
 from paceline.reports.code_profile import CodeProfile, CodeView
 from paceline.reports.sources import local_process
+from paceline.reports.sources.observed_run import Observed
 from paceline.reports.sources.run_files import Endpoints, RunResult
 from paceline.reports.sources.training_source import Process, Snapshot
 from paceline.reports.status_answer import Status
@@ -28,6 +30,8 @@ MANIFEST = "manifest.yaml"
 RESULT = "result.json"
 STATUS = "status.json"
 ENDPOINTS = "endpoints.json"
+OBSERVED = "observed.json"
+STALE_SECONDS = 300.0  # So long that a difference between two machines' clocks does not matter.
 TRACES = "traces"
 
 
@@ -139,11 +143,69 @@ class Run:
         return _read(Endpoints, data or {}, self.folder / ENDPOINTS)
 
 
+@dataclass(frozen=True)
+class ObservedRun(Run):
+    """One job under `paceline observe`, known only by its files. `folder` is that of the latest analysis in `root`."""
+
+    root: Path
+    period = 2.0
+
+    @classmethod
+    def of(cls, root: Path) -> "ObservedRun":
+        """Return the latest attempt in a folder. Raises SpecError."""
+        latest = _observed(root).latest or ""
+        bounded_reading.json_object(root, os.path.join(latest, OBSERVED))  # This refuses symbolic links.
+        return cls(root / latest, root)
+
+    @property
+    def name(self) -> str:
+        """Return the folder's path as the user gave it."""
+        return str(self.root)
+
+    def training(self) -> DistributedTraining:
+        """Raise SpecError."""
+        raise SpecError([f"{self.name}: is an observed job, which has no manifest; use `paceline run` for this"])
+
+    def snapshot(self) -> Snapshot:
+        """Read the state of the latest attempt, which changes when the launcher restarts the job."""
+        latest = self.of(self.root)
+        status = latest.last_status() if (latest.folder / STATUS).exists() else None
+        if status is None:
+            return Snapshot("Starting", "no rank has been measured yet")
+        notices = [*([status.stall.message] if status.stall else []), *_observed(latest.folder).notices]
+        if (result := latest.result()) is not None:
+            return Snapshot(result.result, "; ".join(notices), status, result.goodput, ended=True)
+        written = (latest.folder / STATUS).stat().st_mtime
+        if time.time() - written > STALE_SECONDS:
+            notices.insert(0, f"not updated since {time.ctime(written)}: the job or its analysis was stopped")
+            return Snapshot("Unknown", "; ".join(notices), status, ended=True, lost=True)
+        return Snapshot("Running", "; ".join(notices), status)
+
+    def is_active(self) -> bool:
+        """Return True if the analysis still updates the folder."""
+        return self.snapshot().phase == "Running"
+
+    def processes(self, page: str = "trace") -> Sequence[Process]:
+        """Return the ranks that make no progress, with their stacks. Raises SpecError for any other page."""
+        if page != "stacks":
+            raise SpecError([f"{self.name}: is an observed job, which has no {page}; see `paceline report`"])
+        idle = {rank: stacks for ranks, stacks in _observed(self.folder).stacks for rank in ranks}
+        if not idle:
+            raise SpecError([f"{self.name}: has no stacks, because a rank writes them only while it makes no progress"])
+        return [Process(f"worker-{rank}", partial(dict, workers={rank: stacks})) for rank, stacks in idle.items()]
+
+
+def _observed(folder: Path) -> Observed:
+    return _read(Observed, bounded_reading.json_object(folder, OBSERVED) or {}, folder / OBSERVED)
+
+
 def at(text: str) -> Run | None:
     """Return the run with this folder path or with this name in ./runs, or None."""
     for folder in (Path(text), RUNS / text):
         if os.path.isfile(folder / MANIFEST):
             return Run(folder)
+        if os.path.isfile(folder / OBSERVED):
+            return ObservedRun.of(folder)
     return None
 
 
@@ -152,17 +214,21 @@ def newest(active_first: bool = False) -> Run:
 
     Raises SpecError if there is no run.
     """
-    manifests = sorted(RUNS.glob(f"*/{MANIFEST}"), key=os.path.getmtime, reverse=True)
-    if not manifests:
+    files = [*RUNS.glob(f"*/{MANIFEST}"), *RUNS.glob(f"*/{OBSERVED}")]
+    if not files:
         raise SpecError([f"there is no run in ./{RUNS}: name a run folder, or a training in the cluster"])
-    runs = [Run(path.parent) for path in manifests]
-    return next((run for run in runs if _is_active(run)), runs[0]) if active_first else runs[0]
+    files.sort(key=os.path.getmtime, reverse=True)
+    return _marked_by(next(filter(_is_active, files), files[0]) if active_first else files[0])
 
 
-def _is_active(run: Run) -> bool:
+def _marked_by(file: Path) -> Run:
+    return Run(file.parent) if file.name == MANIFEST else ObservedRun.of(file.parent)
+
+
+def _is_active(file: Path) -> bool:
     """Return True if the run is in progress. An unreadable run counts as ended, so that it cannot hide the others."""
     try:
-        return run.is_active()
+        return _marked_by(file).is_active()
     except SpecError:
         return False
 

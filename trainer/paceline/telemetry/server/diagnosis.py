@@ -15,7 +15,7 @@ from paceline_core.attribution import Tally, outstanding
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import Analysis
 from paceline_core.diagnosis.findings import Cause, Finding
-from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Samples
 from paceline_core.knobs import Knobs
 
@@ -39,7 +39,7 @@ class Diagnosis:
         self._waits_for_all = knobs.waits_for_all
         self._metrics = instruments
         self._lock = threading.Lock()
-        self._facts = [WorkerFacts()] * world_size
+        self._facts = [WorkerFacts(is_missing=True)] * world_size
         self._analysis = Analysis(self._facts, knobs.follows_slowest(world_size))
         self._straggler: int | None = None
         self._since = 0.0  # When it was named, in Unix time.
@@ -65,7 +65,7 @@ class Diagnosis:
         with self._lock:
             slow = next((each for each in self._analysis.overall_findings() if each.worst is not None), None)
             sampled = [each.whole for each in self._analysis.samples]
-        others = sorted({*range(len(sampled))} - {*(slow.workers if slow else ())})
+        others = sorted({*reporting(self._facts)} - {*(slow.workers if slow else ())})
         views = [_view(None, [sampled[rank] for rank in samples.spread_over(others)])]
         if slow is not None and slow.worst is not None:
             views.insert(0, _view(slow.worst, [sampled[slow.worst]]))

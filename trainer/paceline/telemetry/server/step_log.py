@@ -26,11 +26,14 @@ class StepLog:
     If `is_bounded` is set, old rows are dropped, so that the log does not fill a pod's disk.
     """
 
-    def __init__(self, folder: str | None, append: bool = False, workers: int = 0, is_bounded: bool = False) -> None:
+    def __init__(
+        self, folder: str | None, append: bool = False, workers: int = 0, is_bounded: bool = False, waits: bool = True
+    ) -> None:
         path = Path(folder, FILE) if folder else None
+        self._waits = waits  # For a full disk to get space.
         self._bounded = path if is_bounded else None
         self.reached = _keep_whole_rows(path, workers) if path and append and path.exists() else {}
-        self._file = BufferingLog(path, appends=bool(self.reached)) if path else None
+        self._file = BufferingLog(path, appends=bool(self.reached), waits=waits) if path else None
         if self._file and not self.reached:
             self._file.write_rows([[*COLUMNS, *PHASES]])
 
@@ -45,7 +48,7 @@ class StepLog:
             if self._bounded and self._bounded.stat().st_size > 2 * RECENT_BYTES:
                 self._file.close()
                 private_writing.replace(self._bounded, recent_rows(self._bounded))
-                self._file = BufferingLog(self._bounded, appends=True)
+                self._file = BufferingLog(self._bounded, appends=True, waits=self._waits)
 
     def close(self) -> None:
         """Flush and close the log."""

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from paceline._torch import device as devices
+from paceline._torch.fail_safe import fail_safe
 from paceline._torch.module_hooks import never_compiled
 from paceline.telemetry.worker.phase_clock import Step
 
@@ -44,6 +45,7 @@ class CollectorPauses:
         """Return the pauses, oldest first."""
         return list(self._pauses)
 
+    @fail_safe("garbage collection")
     def record(self, phase: str, info: Mapping[str, int]) -> None:
         """Handle the start or the end of a collection."""
         now = time.perf_counter()

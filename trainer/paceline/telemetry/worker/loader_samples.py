@@ -12,6 +12,7 @@ import msgspec
 
 from paceline._torch import code_sites
 from paceline._torch.code_sites import Site, StackReader
+from paceline._torch.fail_safe import fail_safe
 
 DEPTH = 24  # The innermost frames that are sent.
 MAX_BYTES = 1 << 16
@@ -48,6 +49,7 @@ class LoaderSamples:
             self._sockets[0].send(b"?")
         return self._latest if now < self._latest_at + FRESH_SECONDS else ()
 
+    @fail_safe("the loader's processes")
     def _before_fork(self) -> None:
         loader = code_sites.forking_loader()
         self._is_forking_loader = loader is not None
@@ -61,6 +63,7 @@ class LoaderSamples:
                 theirs.setblocking(True)
                 self._sockets = own, theirs
 
+    @fail_safe("the loader's processes")
     def _in_child(self) -> None:
         if self._is_forking_loader and self._sockets is not None:
             arguments = self._sockets[1], threading.get_ident()

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from paceline.telemetry.reported_step import BETWEEN
 from paceline.telemetry.worker.device_timeline import DeviceTimeline, Stamp
 
+MAX_MARKS = 100_000  # In one step. A script may keep calling its model without ever stepping again.
 MAX_DEVICE_WAITS = 10_000  # In one step, which may include a long evaluation. Each holds two events.
 
 
@@ -151,6 +152,10 @@ class PhaseClock:
         self._stamps = [timeline.stamp()] * len(self._marks)
         self._timeline = timeline
 
+    def follow_thread(self) -> None:
+        """Make the calling thread the training thread."""
+        self._thread = threading.get_ident()
+
     def is_waiting(self) -> bool:
         """Return True while the host or the device waits for other workers. Any thread may ask."""
         return self.phase == "wait" or (self._timeline is not None and self._timeline.is_waiting())
@@ -215,6 +220,8 @@ class PhaseClock:
     def enter(self, phase: str, at: float | None = None) -> None:
         """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
         now = time.perf_counter()
+        if len(self._marks) > MAX_MARKS:
+            del self._marks[1:-1], self._stamps[1:-1], self._device_waits[:]
         if at is None and self._timeline is None and not self.waited:  # This runs several times in each step.
             self.phase = phase
             self._since = now

@@ -3,12 +3,14 @@
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from functools import partial
 from typing import Any
 
 import torch
 
 from paceline._torch import autograd
 from paceline._torch import device as devices
+from paceline._torch.fail_safe import fail_safe
 from paceline._torch.module_hooks import observe
 from paceline.telemetry.worker.device_timeline import DeviceTimeline
 from paceline.telemetry.worker.injected_delay import InjectedDelay
@@ -50,14 +52,11 @@ class Observer:
         """Time this model too, and call `backward_begins` when a backward pass reaches its output."""
 
         def backward(_: Any) -> None:
-            self.clock.enter("backward")
+            self._backward()
             if backward_begins is not None:
                 backward_begins()
 
-        def forward_done(_: torch.nn.Module, __: Any, output: Any) -> None:
-            self._forward_done(output, backward)
-
-        observe(model, self._forward, forward_done)
+        observe(model, self._forward, partial(self._forward_done, backward))
 
     def step_ended(self) -> None:
         """Reset for the next step."""
@@ -76,6 +75,7 @@ class Observer:
         self.inputs.end_step()
         self.step_ended()
 
+    @fail_safe("gradient latency")
     def gradient_ready(self, _: torch.Tensor) -> None:
         """Record that a gradient is ready. The last one of a step ends its backward phase."""
         self.clock.gradient_ready(time.perf_counter())
@@ -83,15 +83,22 @@ class Observer:
             self._is_stamp_queued = True
             autograd.after_backward(self._stamp_gradients)
 
+    @fail_safe("backward passes")
     def backward_ended(self) -> None:
         """End the backward phase as of the last gradient. The time since then is the script's own."""
         if self.clock.phase == "backward" and self.clock.last_gradient is not None:
             self.clock.enter_after_gradients("other")
 
+    @fail_safe("backward passes")
+    def _backward(self) -> None:
+        self.clock.enter("backward")
+
+    @fail_safe("gradient latency")
     def _stamp_gradients(self) -> None:
         self._is_stamp_queued = False
         self.clock.stamp_gradients()
 
+    @fail_safe("forward passes")
     def _forward(self, _: torch.nn.Module, *arguments: Any) -> None:
         if not torch.is_grad_enabled():
             self.clock.evaluation_called()
@@ -103,7 +110,8 @@ class Observer:
         self.clock.enter("forward")
         self._injected_delay.pause(Slowed.COMPUTE)
 
-    def _forward_done(self, output: Any, backward: Callable[[Any], None]) -> None:
+    @fail_safe("backward passes")
+    def _forward_done(self, backward: Callable[[Any], None], _: torch.nn.Module, __: Any, output: Any) -> None:
         if not torch.is_grad_enabled():
             return
         tensor = output if isinstance(output, torch.Tensor) else next(_tensors(output), None)

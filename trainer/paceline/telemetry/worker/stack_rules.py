@@ -58,7 +58,7 @@ def awaits_loader(stack: Sequence[Site]) -> bool:
 @lru_cache(maxsize=4096)
 def read(stack: tuple[Site, ...], is_between: bool = False, has_evaluated: bool = False) -> Reading:
     """Interpret a stack that is not empty. The flags are those of its sample."""
-    while len(stack) > 1 and stack[-1].module.endswith(("collector_pauses", "module_hooks")):
+    while len(stack) > 1 and stack[-1].module.endswith(("collector_pauses", "module_hooks", "fail_safe")):
         stack = stack[:-1]  # The first Python code after a garbage collection is the hook that times it.
     frames = _frames(stack)
     model = _model_start(stack)

@@ -12,6 +12,7 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from paceline._torch.code_sites import Site, StackReader
+from paceline._torch.fail_safe import fail_safe
 from paceline.telemetry.worker.loader_samples import LoaderSamples
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.stack_rules import awaits_loader
@@ -49,6 +50,7 @@ class StackSampler:
         self._is_stopped = False
         self._trained_at = 0.0
 
+    @fail_safe("stacks")
     def step_ended(self, _: int) -> None:
         """Start sampling the calling thread after its first step."""
         self._trained_at = self._clock.since

@@ -2,7 +2,6 @@
 
 import math
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -120,10 +119,12 @@ class StepMetrics:
                 samples = sampler.take(row.queued.end)
                 if index >= warm_up:
                     totals.add(row.queued, row.step, samples, pauses)
-        return [
+        reported = [
             _report_row(row, self._pauses.while_idle(row.queued, row.step, pauses), is_warm_up=index < warm_up)
             for index, row in enumerate(rows)
         ]
+        metrics.count_steps(self._metrics, reported)
+        return reported
 
     def take_samples(self) -> ReportedSamples | None:
         """Return the sampled stacks of the steps since the last call."""
@@ -131,23 +132,15 @@ class StepMetrics:
 
     def _count(self, rows: Sequence[StepRow]) -> None:
         instruments = self._metrics
-        phases = Counter[str]()
         moved = [0, 0]
         for row in rows:
-            instruments.observe(metrics.LATENCY, row.latency)
-            phases.update(row.phases)
             moved = [m + max(0, new - old) for m, new, old in zip(moved, row.traffic, self._traffic, strict=True)]
             self._traffic = row.traffic
             if row.norm is not None:
                 self._number("gradient", metrics.NORM, float(row.norm))
-        for phase, seconds in metrics.phases_at(instruments.level, phases).items():
-            instruments.add(metrics.PHASE, seconds, phase)
         for direction, amount in zip(("sent", "received"), moved, strict=True):
             instruments.add(metrics.BYTES, amount, direction)
-        instruments.add(metrics.STEPS, len(rows))
         instruments.add(metrics.RAW_BYTES, self._gradient_bytes * len(rows))
-        instruments.set(metrics.STEP, rows[-1].number)
-        instruments.set(metrics.LAST_STEP, rows[-1].ended)
 
     def reported(self, values: Mapping[str, Any]) -> dict[str, Number]:
         """Record the values that the script reported, and return them as numbers."""

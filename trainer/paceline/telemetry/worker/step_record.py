@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from paceline._torch.device import Readback
+from paceline._torch.fail_safe import fail_safe
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.phase_hooks import Observer
@@ -48,8 +49,17 @@ class StepRecords:
         `traffic` is the payload bytes sent and received since the start or the last reconnect, and `server` the
         seconds that the latest update took on the slowest server.
         """
-        step = self._clock.end_step()
         self.last = last
+        self._record(number, last, latency, traffic, sending, server)
+        self._observer.step_ended()
+        for hook in self._after_step:
+            hook(number)
+
+    @fail_safe("steps")
+    def _record(
+        self, number: int, last: LastStep, latency: float, traffic: tuple[int, int], sending: float, server: float
+    ) -> None:
+        step = self._clock.end_step()
         row = StepRow(number, step, last, latency, traffic, sending, self._norm)
         row.inputs = self._observer.inputs.end_step()
         row.samples, batch_size = self._load.end_step()
@@ -62,9 +72,6 @@ class StepRecords:
             row.ran = partial(self._ran, number, slept)
         self._reporter.row(row)
         self._norm = None
-        self._observer.step_ended()
-        for hook in self._after_step:
-            hook(number)
 
     def replayed(self, number: int) -> None:
         """Pass over a replayed step, which the lost worker has already reported."""
@@ -76,6 +83,7 @@ class StepRecords:
         self._trace.step(number, step.marks, step.end)
         self._injected_delay.measured(step, slept)
 
+    @fail_safe("the gradient norm")
     def sample_norm(self, parameters: Sequence[torch.Tensor], optimizer: torch.optim.Optimizer | None = None) -> None:
         """Occasionally compute the gradient norm, which is read later without waiting for the device.
 

@@ -3,7 +3,7 @@
 import platform
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -47,22 +47,35 @@ class WorkerTelemetry:
         cls, launch: Launch, after_step: Sequence[Callable[[int], None]] = (), samples_stacks: bool = False
     ) -> "WorkerTelemetry":
         """Create the instruments for the worker that `launch` describes."""
-        clock = PhaseClock()
         has_local_servers = launch.servers[0].startswith("127.0.0.1:") and not launch.spec.ring
         machine = MachineState(launch.node, launch.workers_per_node, len(launch.servers) if has_local_servers else 0)
         machine.set_up(collects_together=bool(launch.spec.workers.collect_garbage_every_steps))
+        return replace(
+            cls.on(machine, after_step, samples_stacks),
+            metrics=metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
+            injected_delay=InjectedDelay(launch.slowdown),
+            trace=ProcessTrace(launch.name, time.perf_counter()),
+            sample_limit=samples.limit_for(launch.world_size),
+        )
+
+    @classmethod
+    def on(
+        cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool
+    ) -> "WorkerTelemetry":
+        """Create instruments that belong to no training, and export no metrics."""
+        clock = PhaseClock()
         sampler = StackSampler(clock)
         if samples_stacks:
             sampler.loaders.watch()
         return cls(
-            metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
+            Instruments((), {}, metrics.DETAILED),
             clock,
-            InjectedDelay(launch.slowdown),
-            ProcessTrace(launch.name, time.perf_counter()),
+            InjectedDelay(None),
+            ProcessTrace("", time.perf_counter()),
             StepLoad(),
             machine,
             sampler,
-            samples.limit_for(launch.world_size),
+            samples.MAX_ENTRIES,
             after_step=(*after_step, machine.step_ended, *([sampler.step_ended] if samples_stacks else [])),
         )
 

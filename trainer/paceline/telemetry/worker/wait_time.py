@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import torch
 
+from paceline._torch.fail_safe import fail_safe
 from paceline.telemetry.worker.phase_hooks import Observer
 
 
@@ -27,7 +28,7 @@ class Waiting:
 
     def begin_buffers(self) -> None:
         """Start waiting for worker 0's buffers."""
-        self._observer.clock.enter("wait")
+        self._enter("wait")
         self.active = True
 
     def mark(self, is_active: bool) -> None:
@@ -37,4 +38,8 @@ class Waiting:
     def end(self) -> None:
         """End the wait. On a GPU, the stream may still be waiting."""
         self.active = False
-        self._observer.clock.enter("other")
+        self._enter("other")
+
+    @fail_safe("waits")
+    def _enter(self, phase: str) -> None:
+        self._observer.clock.enter(phase)

@@ -1,0 +1,189 @@
+"""One observer's work on one attempt. Each exports its own ranks' metrics, and that of the lowest rank analyzes all."""
+
+import shlex
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.control.stalls import stacks
+from paceline.observe import rank_logs
+from paceline.observe.job_statistics import JobStatistics
+from paceline.observe.publisher import FORMAT, Publisher
+from paceline.observe.rank_logs import LogName, LogReader, Record
+from paceline.observe.settings import Settings
+from paceline.reports import code_profile
+from paceline.reports.sources.observed_run import spec_of
+from paceline.reports.sources.run_folders import OBSERVED, RESULT, STATUS
+from paceline.telemetry import metrics
+from paceline.telemetry.metrics import Instruments
+from paceline.terminal import standard_streams
+from paceline.terminal.text import printable, printable_lines
+from paceline.version import __version__
+from paceline_core import metric_series
+from paceline_core.errors import SpecError
+from paceline_core.launch import Launch, Role
+
+ANALYSIS = "analysis-"  # The start of the name of each analysis's folder.
+GRACE_SECONDS = 10.0  # How long the analysis waits for the logs of all ranks to appear.
+MAX_WARNINGS = 10
+LONGEST = 2000  # Characters of a message, and lines of stacks.
+
+
+def say(text: str) -> None:
+    """Print a message beside the job's own output."""
+    standard_streams.say(f"paceline: {printable(text, LONGEST)}")
+
+
+class Attempt:
+    """One start of the job's processes, as an observer sees it. `started` is Unix time, and `now` time.monotonic."""
+
+    def __init__(self, settings: Settings, number: int, world_size: int, started: float, now: float) -> None:
+        self.number = number
+        self.job: JobStatistics | None = None  # Set while this observer analyzes.
+        self._settings = settings
+        self._folder = Path(settings.folder, rank_logs.ATTEMPTS, str(number))
+        self._started = started
+        self._launch = Launch(Role.COORDINATOR, 0, settings.name, "", spec_of(world_size), (), started=started)
+        self.metrics = metrics.of_worker(settings.name, 0, metric_series.level(self._launch.spec))
+        self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
+        self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
+        self._readers: dict[int, LogReader] = {}
+        self._damaged = set[LogName]()
+        self._warnings: list[str] = []
+
+    @property
+    def has_ended(self) -> bool:
+        """Return True if no further record is expected."""
+        return self.job is None or self.job.ended >= self._readers.keys()
+
+    def read(self, now: float, is_ending: bool = False) -> bool:
+        """Read some of the new records, and return True if there are more. Raises OSError."""
+        oldest, others = rank_logs.list_logs(self._folder)
+        logs = self._choose(oldest)
+        leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
+        if self._waits_until is not None:
+            if len(logs) < self._launch.world_size and now < self._waits_until and not is_ending:
+                return False
+            self._waits_until = None
+            if leads:
+                self._start_analysis()
+        if self.job is not None and not leads:  # A lower rank's log has appeared late.
+            self.metrics.registry.unregister(self.job.metrics)
+            self._publisher.close()
+            self.job = None
+        self._readers = {
+            rank: self._readers.get(rank) or LogReader(self._folder, name)
+            for rank, name in logs.items()
+            if name not in self._damaged and (self.job or self._exports(name))
+        }
+        if self.job is not None:
+            self.job.expect(self._readers.keys(), now)
+            foreign = [file for file in others if not file.startswith((ANALYSIS, "."))]
+            for file in (*foreign, *(name.segment(oldest[name]) for name in oldest.keys() - logs.values())):
+                self._warn(f"{self._folder / file} is ignored: it is not a log of this job, which needs its own folder")
+        for reader in self._readers.values():
+            self._read(reader, oldest.get(reader.name, 0), now)
+        return any(reader.has_more for reader in self._readers.values())
+
+    def publish(self, now: float) -> None:
+        """Announce a stall, and write the current state to the folder."""
+        if (job := self.job) is None:
+            return
+        before = job.stall
+        job.find_stall(now)
+        if job.stall and (before is None or before.hung != job.stall.hung):
+            standard_streams.say(f"paceline: {printable_lines(job.stall.log_text(), LONGEST)}")
+        elif before and not job.stall:
+            say("the stall is over")
+        self._publisher.publish(self._files(job, is_finished=False))
+
+    def finish(self, outcome: str, exit_code: int | None) -> dict[str, Any] | None:
+        """Write and return the result, if this observer analyzes."""
+        if (job := self.job) is None:
+            return None
+        for reader in self._readers.values():
+            if reader.is_cut:
+                self._warn(f"{reader.path} ends within a record, so that rank's last steps are missing")
+        if exit_code == 0 and (running := sorted(self._readers.keys() - job.ended)):
+            self._warn(f"{stacks.names(running)} reported no end, so the last steps may be missing")
+        job.measured.end()
+        files = self._files(job, is_finished=True)
+        status = files[STATUS]
+        same = ("training", "topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
+        result = {name: status[name] for name in same} | {
+            "result": outcome,
+            "exit_code": exit_code,
+            "observed_attempt": self.number,
+            "started": datetime.fromtimestamp(self._started, UTC).isoformat(timespec="seconds"),
+            "duration_seconds": round(time.time() - self._started, 3),
+            "findings": status["overall_findings"],
+            "verdict": status["overall_verdict"],
+            "reported": {},
+            "weights_sha256": None,
+            "warnings": files[OBSERVED]["notices"],
+            "folder": self._settings.folder,
+        }
+        self._publisher.publish(files | {RESULT: result})
+        self._publisher.close()
+        return result
+
+    def _choose(self, logs: Mapping[LogName, int]) -> dict[int, LogName]:
+        """Return one log for each rank. This observer's own come before those of another job in the same folder."""
+        ordered = sorted(logs, key=lambda name: (name.observer == self._settings.observer, name))
+        return {name.rank: name for name in ordered if name.world_size == self._launch.world_size}
+
+    def _exports(self, name: LogName) -> bool:
+        return self._settings.metrics_port is not None and name.observer == self._settings.observer
+
+    def _start_analysis(self) -> None:
+        settings = self._settings
+        self.job = JobStatistics(self._launch, settings.stall_seconds)
+        self.metrics.registry.register(self.job.metrics)
+        self._publisher = Publisher(Path(settings.folder), self._folder / (ANALYSIS + settings.observer), self._warn)
+        say(f"observing attempt {self.number}; to watch it: paceline top {shlex.quote(settings.folder)}")
+
+    def _read(self, reader: LogReader, oldest: int, now: float) -> None:
+        rank = reader.name.rank
+        try:
+            records = reader.read(oldest)
+        except SpecError as error:
+            self._damaged.add(reader.name)
+            self._warn(f"{error}; that rank is left out")
+            return
+        if reader.has_skipped:
+            self._warn("some steps are left out, because the ranks wrote them faster than they were analyzed")
+        for each in records:
+            record = msgspec.structs.replace(each, steps=[step.sanitized() for step in each.steps])
+            if self._exports(reader.name):
+                self._export(rank, record)
+            if self.job is not None:
+                self.job.add(rank, record, now)
+                self._publisher.add_steps(rank, record.steps)
+
+    def _export(self, rank: int, record: Record) -> None:
+        if rank not in self._own:
+            self._own[rank] = self.metrics.labeled(self._settings.name, str(rank))
+        instruments = self._own[rank]
+        metrics.count_steps(instruments, record.steps)
+        instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
+        if record.worker is not None and record.software is not None:
+            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.worker.node)))
+            if record.worker.throttled is not None:
+                instruments.set(metrics.THROTTLED, record.worker.throttled)
+
+    def _files(self, job: JobStatistics, is_finished: bool) -> dict[str, Any]:
+        idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})
+        return {
+            STATUS: job.status(is_finished),
+            code_profile.FILE: {"views": job.measured.diagnosis.code_profile()},
+            OBSERVED: FORMAT | {"notices": [*job.notices(), *self._warnings], "stacks": idle},
+        }
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings and len(self._warnings) < MAX_WARNINGS:
+            self._warnings.append(text)
+            say(text)

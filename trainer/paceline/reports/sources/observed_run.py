@@ -1,0 +1,24 @@
+"""The model of observed.json, which marks a folder of `paceline observe`, and the spec that stands in for a manifest."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from paceline.manifest.scripts import Script
+from paceline.reports.status_answer import MAX_NAMES, Answer, Count, Message
+from paceline_core import validation
+from paceline_core.spec import TrainingSpec
+
+
+class Observed(Answer):
+    """The contents of observed.json. That of the run folder names the `latest` analysis, whose own holds the rest."""
+
+    format: Literal[1]
+    latest: Annotated[str, Field(pattern=r"^attempts/[0-9]+/analysis-[0-9a-f]+$")] | None = None
+    notices: tuple[Message, ...] = Field(default=(), max_length=MAX_NAMES)
+    stacks: tuple[tuple[list[Count], Any], ...] = ()  # Groups of idle ranks, each with its stacks.
+
+
+def spec_of(world_size: int) -> TrainingSpec:
+    """Return the spec with which `paceline run` would start an observed job. Raises SpecError."""
+    return validation.training(Script("train.py", workers=world_size).manifest()).spec
