@@ -1,6 +1,9 @@
 """The accelerator, whichever it is: streams, events, pinned memory, and reading results without waiting."""
 
-from collections.abc import Callable, Mapping, Sequence
+import ctypes
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -10,6 +13,7 @@ from paceline._torch.sharding import local
 
 GLOO = "gloo"
 ALIGNMENT = 64  # Bytes, of each buffer in a slab.
+RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED.
 
 
 def module(device: torch.device) -> Any:
@@ -39,6 +43,34 @@ def is_capturing(device: torch.device) -> bool:
     """Return True while the current stream is captured into a graph, and so runs nothing."""
     check = getattr(module(device), "is_current_stream_capturing", None) if has_streams(device) else None
     return check is not None and bool(check())
+
+
+@contextmanager
+def beside_captures() -> Iterator[None]:
+    """Let the calling thread query and wait for events while another thread captures a CUDA graph.
+
+    Such calls would invalidate a capture in torch's default global mode. Events that were recorded within the capture
+    remain forbidden. This does nothing until the script has initialized CUDA, so a long-lived thread must enter it for
+    each piece of work.
+    """
+    exchange = _capture_mode_exchange() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+    mode = ctypes.c_int(RELAXED)  # Each successful call swaps this with the thread's mode, and returns 0.
+    if exchange is None or exchange(ctypes.byref(mode)) != 0:
+        yield
+        return
+    try:
+        yield
+    finally:
+        exchange(ctypes.byref(mode))
+
+
+@cache
+def _capture_mode_exchange() -> Any:
+    """Return the NVIDIA driver's function, or None. That of the CUDA runtime could create a context on GPU 0."""
+    try:
+        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    except (OSError, AttributeError):
+        return None
 
 
 def host_buffer(shape: int | torch.Size, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
