@@ -27,7 +27,11 @@ CHOICES = (
         "namespace",
         "Namespace",
         "Namespaces with trainings in the selected time range. All includes series without a namespace.",
-        Target(f"group by (namespace) (last_over_time(paceline_training_info{WHOLE}))", presence=Presence.OPERATOR),
+        Target(
+            f"group by (namespace) (last_over_time(paceline_training_info{WHOLE})"
+            f' or last_over_time(paceline_build_info{{namespace!=""}}{WHOLE}))',
+            presence=Presence.OPERATOR,
+        ),
         label="namespace",
         every=True,
     ),

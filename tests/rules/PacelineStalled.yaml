@@ -123,3 +123,19 @@ tests:
     alert_rule_test:
       - {eval_time: 26m, alertname: PacelineStalled, exp_alerts: []}
       - {eval_time: 35m, alertname: PacelineStalled, exp_alerts: []}
+
+  - name: an observed job, which no operator reports, makes no step from 20 minutes on
+    interval: 30s
+    input_series:
+      - {series: 'paceline_server_connected_workers{namespace="ml",training="a"}', values: 2x200}
+      - {series: 'paceline_worker_last_step_timestamp_seconds{namespace="ml",training="a",worker="0"}', values: 0+30x40 1200x160}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: PacelineStalled, exp_alerts: []}
+      - eval_time: 26m
+        alertname: PacelineStalled
+        exp_alerts:
+          - exp_labels: {namespace: ml, training: a, severity: critical}
+            exp_annotations:
+              summary: "ml/a is running, but has not completed a step for 6m 0s (limit 5m 0s)."
+              description: *first
+              runbook_url: *page

@@ -115,6 +115,8 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
     ("telemetry/worker/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next
     ("telemetry/worker/loader_samples.py", "_answer"),
+    ("observe/rank.py", "self._list_attempts"),  # in observe/test_command.py, as the next
+    ("observe/rank.py", "self._write"),
     ("worker/script_end.py", "_watch"),  # in test_script_end.py
     ("backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("worker/preemption.py", "self._run"),

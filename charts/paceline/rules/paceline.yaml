@@ -95,6 +95,8 @@ groups:
               label_replace(quantile_over_time(0.5, training:paceline_step_seconds:mean5m[1h]), "of", "step", "", "")
               or
               0 * paceline_training_phase
+              or
+              0 * training:paceline_active:group
             ),
             300
           )
@@ -221,7 +223,7 @@ groups:
       - alert: PacelineStalled
         # Both the operator and the workers report the last step's time, because either may be unreachable. The training
         # must have been Running for 15 minutes, because the last step may predate a restart. A training without any
-        # step is stalled after those 15 minutes.
+        # step is stalled after those 15 minutes. An observed job has no phase, and counts while it is scraped.
         expr: |
           (
             (
@@ -237,7 +239,11 @@ groups:
               ((paceline_training_last_step_timestamp_seconds or paceline_worker_last_step_timestamp_seconds) > 0)
             )
           )
-          and on (namespace, training) training_phase:paceline_training_phase:min15m{phase="Running"}
+          and on (namespace, training) (
+            training_phase:paceline_training_phase:min15m{phase="Running"}
+            or
+            (training:paceline_active:group unless on (namespace, training) paceline_training_phase)
+          )
         labels: {severity: critical}
         annotations:
           summary: >-

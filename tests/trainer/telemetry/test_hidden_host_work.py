@@ -106,3 +106,28 @@ def test_only_the_training_thread_records_an_event_and_never_in_a_capture(monkey
     else:
         pauses.record("start", {"generation": 2})
     assert len(events) == (where == "training")
+
+
+FOREIGN_WAITS = """
+import threading, torch
+from paceline.telemetry.worker.collective_waits import CollectiveWaits
+from paceline.telemetry.worker.injected_delay import InjectedDelay
+from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline.telemetry.worker.phase_hooks import Observer
+from paceline.telemetry.worker.wait_time import Waiting
+device, clock, side = torch.device("sim"), PhaseClock(), torch.sim.Stream()
+with torch.sim.stream(side):  # As Lightning constructs DDP.
+    waits = CollectiveWaits(clock, Waiting(Observer(torch.nn.Module(), device, clock, InjectedDelay(""))), device)
+waits.step_ended()
+def wait():
+    torch.sim.current_stream().wait_event(side.record_event())
+    print(len(clock.end_step().device.waits))
+wait()
+threading.Thread(target=wait).start()
+"""
+
+
+@pytest.mark.slow
+def test_only_the_training_threads_current_stream_has_waits():
+    variables = os.environ | simulated_device.variables()
+    assert subprocess.check_output([sys.executable, "-c", FOREIGN_WAITS], env=variables).split() == [b"1", b"0"]

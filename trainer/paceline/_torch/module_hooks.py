@@ -1,9 +1,12 @@
 """Forward hooks that are left out when the user's module is copied, saved or compiled."""
 
+import copy
 import gc
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cache, wraps
 from typing import Any
 
 import torch
@@ -13,6 +16,7 @@ from paceline._torch import compat
 from paceline._torch.fail_safe import fail_safe
 
 Hook = Callable[..., Any]
+SCRIPT_MODULE = "torch.jit._recursive:create_script_module"
 SKIP_FRAME_APIS = [
     f"torch._C._dynamo.eval_frame:{name}"
     for name in ("set_code_exec_strategy", "_FrameExecStrategy", "_FrameAction.SKIP")
@@ -33,6 +37,7 @@ class Hooks(OrderedDict[int, Any]):
 @fail_safe("forward passes")
 def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
     """Call `before` and `after` around the module's forward pass. `before` gets the keyword arguments too."""
+    _hide_from_torchscript()
     key = _register(module, "_forward_pre_hooks", never_compiled(before))
     flags = vars(module)["_forward_pre_hooks_with_kwargs"]
     if not isinstance(flags, Hooks):
@@ -93,6 +98,25 @@ def skip_frames(function: Hook) -> None:
     if all(api is not None for api in apis):
         set_strategy, strategy, skip = apis
         set_strategy(function.__code__, strategy(skip, skip))
+
+
+@cache
+def _hide_from_torchscript() -> None:
+    """Make torch.jit.script leave these hooks out. It compiles all that a module has, and offers no way to skip one."""
+    original = compat.find(SCRIPT_MODULE)
+    if original is None:
+        return
+
+    @wraps(original)
+    def create_script_module(module: Any, *arguments: Any, **keywords: Any) -> Any:
+        with ExitStack() as stack:
+            for attributes in map(vars, module.modules() if isinstance(module, torch.nn.Module) else ()):
+                tables = {name: table for name, table in attributes.items() if isinstance(table, Hooks)}
+                stack.callback(attributes.update, tables)
+                attributes.update({name: copy.copy(table) for name, table in tables.items()})
+            return original(module, *arguments, **keywords)
+
+    torch.jit._recursive.create_script_module = create_script_module
 
 
 def _redirect_handles(old: OrderedDict[int, Hook], new: Hooks) -> None:

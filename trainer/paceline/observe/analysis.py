@@ -80,10 +80,10 @@ class Analysis:
                 continue
             if self._attempt is not None:
                 self._attempt.read(now, is_ending=True)
-                self._attempt.finish("Restarted", None)
+                if self._attempt.finish("Restarted", None):
+                    publisher.reset(self._folder)
                 self.metrics.registry.unregister(self._attempt.metrics)
                 self._started = time.time()
-                publisher.reset(self._folder)
             self._attempt = Attempt(self._settings, number, own.world_size, self._started, now)
             self.metrics.registry.register(self._attempt.metrics)
             self._early_until = now + EARLY_SECONDS

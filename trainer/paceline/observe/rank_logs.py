@@ -30,7 +30,7 @@ SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{
 class Record(Message, frozen=True):
     """One line of a log. Even an empty one shows that its rank is alive."""
 
-    steps: list[ReportedStep] = []
+    steps: list[ReportedStep] = msgspec.field(default_factory=list)
     worker: ReportedWorker | None = None
     samples: ReportedSamples | None = None
     idle: IdleReport | None = None

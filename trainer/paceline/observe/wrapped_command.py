@@ -24,12 +24,13 @@ class WrappedCommand:
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(words, env=environment, close_fds=False, preexec_fn=die_with_parent)  # noqa: PLW1509
-        self._witness = _start_witness()
+        self._witness: subprocess.Popen[bytes] | None = None
         self._handlers = {
             number: signal.signal(number, self._forward)
             for number in SIGNALS
             if signal.getsignal(number) is not signal.SIG_IGN  # As under nohup.
         }
+        self._witness = _start_witness()
 
     def wait(self) -> int:
         """Return the command's exit code, or the negative number of the signal that ended it."""

@@ -103,3 +103,24 @@ def test_wrong_rank_fails_only_when_used(run: Run, rank: str, code: int) -> None
 )
 def test_rank_and_world_size_must_match_launch(rank: int | None, world_size: int | None, agrees: bool) -> None:
     assert (miscount(launch(Role.WORKER, 1), rank, world_size) is None) == agrees
+
+
+SAVES_IN_A_PROCESS = """
+import os, socket, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    taken = socket.create_server(("127.0.0.1", 0))  # As in a pod, a child inherits the worker's metrics port.
+    os.environ["PACELINE_METRICS"] = f"127.0.0.1:{taken.getsockname()[1]}"
+    kind = dcp.state_dict_saver.AsyncCheckpointerType.PROCESS
+    dcp.async_save({"weight": torch.ones(2)}, checkpoint_id="saved", async_checkpointer_type=kind).result()
+    dcp.load(state := {"weight": torch.zeros(2)}, checkpoint_id="saved")
+    print("loaded", state["weight"].tolist())
+"""
+
+
+@pytest.mark.slow
+def test_dcp_saves_in_a_child_process(run: Run) -> None:
+    outcome = run(SAVES_IN_A_PROCESS, strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    assert outcome.output.count("loaded [1.0, 1.0]") == 2

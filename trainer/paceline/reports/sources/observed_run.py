@@ -1,4 +1,4 @@
-"""The model of observed.json, which marks a folder of `paceline observe`, and the spec that stands in for a manifest."""
+"""The model of observed.json, which marks a folder of `paceline observe`, and the spec that replaces a manifest."""
 
 from typing import Annotated, Any, Literal
 

@@ -1,0 +1,93 @@
+"""The hooks that measure a script never break it."""
+
+import signal
+
+import pytest
+
+from paceline._torch.fail_safe import fail_safe
+from tests.support.observed_jobs import observe, result, script
+
+# One fork trains for each hook, whose code then has another signature. The first fork breaks none.
+EACH_HOOK_RAISES = """
+import logging, multiprocessing, types, torch._dynamo
+from paceline._torch.fail_safe import fail_safe
+guard = fail_safe("")(print).__code__
+owners = [module for name, module in sys.modules.items() if name.startswith("paceline.")]
+owners += [each for module in owners for each in vars(module).values() if isinstance(each, type)]
+members = [each for owner in owners for each in vars(owner).values() if isinstance(each, types.FunctionType)]
+hooks = {each.__wrapped__ for each in members if each.__code__ is guard}
+
+def trial(hook):
+    logging.basicConfig(format=f"{hook.__module__}.{hook.__qualname__}: %(message)s")
+    hook.__code__ = (lambda *, renamed: None).__code__
+    join(name=f"store-{os.getpid()}")
+    train(3, lambda step: dist.barrier(), loaders=int("Loader" in hook.__qualname__))
+
+for hook in (lambda: None, *hooks):
+    process = multiprocessing.get_context("fork").Process(target=trial, args=(hook,))
+    process.start()
+    process.join()
+    assert process.exitcode == 0, hook
+"""
+
+
+@pytest.mark.slow
+def test_any_hook_that_raises_turns_off_with_one_warning(tmp_path):
+    output, errors = observe(tmp_path, *script(tmp_path, EACH_HOOK_RAISES))
+    warned = [line.partition(":")[0] for line in errors.splitlines() if "has stopped measuring" in line]
+    assert len(output.split()) > len(warned) == len(set(warned)) > 20, errors
+    assert len(set(output.split())) == 1
+
+
+def test_error_from_a_signal_handler_passes():
+    def stop(*_):
+        raise TimeoutError
+
+    before = signal.signal(signal.SIGUSR1, stop)
+    try:
+        with pytest.raises(TimeoutError):
+            fail_safe("steps")(signal.raise_signal)(signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+OTHER_STEPS = """
+import copy, io, types, weakref
+from torch._dynamo import convert_frame
+sys.modules["megatron.core.parallel_state"] = types.SimpleNamespace(
+    model_parallel_is_initialized=lambda: True,
+    get_pipeline_model_parallel_rank=lambda: 3,
+    get_tensor_model_parallel_rank=lambda: 0,
+)
+model, x = torch.nn.Linear(2, 2), torch.ones(2)
+optimizer = torch.optim.SGD([{"params": [each]} for each in model.parameters()], lr=0.1)
+
+def one_call_per_group():
+    groups = optimizer.param_groups
+    for optimizer.param_groups in ([group] for group in groups):
+        optimizer.step()
+    optimizer.param_groups = groups
+
+for step in [one_call_per_group] * 4 + [torch.compile(lambda: optimizer.step(), backend="eager")] * 4:
+    model(x).sum().backward()
+    step()
+compiled = [code().co_filename for code in convert_frame.input_codes.seen if code()]
+assert compiled and not any("/paceline/" in file for file in compiled), compiled
+
+for exported in (torch.jit.script(model), torch.jit.trace(model, x), copy.deepcopy(model)):
+    assert torch.equal(exported(x), model(x))
+torch.save(model, saved := io.BytesIO())
+assert b"paceline" not in saved.getvalue()
+reference = weakref.ref(model)
+del model, exported
+gc.collect()
+assert reference() is None
+"""
+
+
+@pytest.mark.slow
+def test_zero_and_compiled_steps_count_once_and_the_model_can_be_exported(tmp_path):
+    _, errors = observe(tmp_path, *script(tmp_path, OTHER_STEPS))
+    assert "stopped measuring" not in errors
+    assert result(tmp_path)["version"] == 8
+    assert '"stage":3' in next(tmp_path.glob("run/attempts/1/*.jsonl")).read_text()
