@@ -5,16 +5,17 @@ steps together, so that no start-up disturbs them.
 """
 
 import json
+import re
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.runs import environment, last_json, launched
+from benchmarks.runs import environment, launched
 from benchmarks.slowed_scripts import script
 
 AT_ONCE = 4
@@ -77,7 +78,7 @@ def rows() -> Iterator[str]:
     healthy = [(setup, "healthy") for setup in islice(chain(SCENARIOS, SCENARIOS, quick), HEALTHY_RUNS)]
     outcomes = list(run_all(healthy))
     blaming = sum(any(finding["workers"] for finding in outcome.findings) for _, outcome in outcomes)
-    found = [f"{case[0].kind}, {case[0].strategy}: {_words(each.findings)}" for case, each in outcomes if each.findings]
+    found = [f"{case[0].kind}, {case[0].strategy}: {words(each.findings)}" for case, each in outcomes if each.findings]
     yield f"Of {HEALTHY_RUNS} healthy runs, {blaming} blame a worker, and {len(found)} have a finding. {'; '.join(found)}"
     yield ""
     yield "| script | strategy | slowdown | findings | measured cost | right |"
@@ -90,7 +91,7 @@ def rows() -> Iterator[str]:
         cost = sum(finding["cost"] for finding in outcome.findings)
         is_right = named == EXPECTED[scenario] and abs(cost - truth) <= TOLERANCE
         right += is_right
-        cells = (*setup[:2], scenario, _words(outcome.findings), f"{truth:.0%}", "yes" if is_right else "no")
+        cells = (*setup[:2], scenario, words(outcome.findings), f"{truth:.0%}", "yes" if is_right else "no")
         yield f"| {' | '.join(cells)} |"
     yield ""
     yield f"{right} of {len(slowed)} have the right workers and cause, and a cost within {100 * TOLERANCE:g} points."
@@ -110,13 +111,13 @@ def with_baselines(
             yield (setup, scenario), outcome, baseline.step
 
 
-def run_all(cases: Sequence[Case]) -> Iterator[tuple[Case, Outcome]]:
+def run_all(cases: Sequence[Case], start: Callable[..., Any] | None = None) -> Iterator[tuple[Case, Outcome]]:
     """Run the cases, a few at a time, and yield each with its outcome."""
     together = [case for case in cases if case[0].kind not in ALONE]
     groups = [together[first : first + AT_ONCE] for first in range(0, len(together), AT_ONCE)]
     for group in (*groups, *([case] for case in cases if case[0].kind in ALONE)):
         with ExitStack() as stack:
-            runs = [_start(stack, *case) for case in group]
+            runs = [(start or _start)(stack, *case) for case in group]
             deadline = time.monotonic() + START_SECONDS
             for (setup, _), (process, folder) in zip(group, runs, strict=True):
                 while len(list(folder.glob("ready-*"))) < setup.workers:
@@ -143,9 +144,10 @@ def _start(stack: ExitStack, setup: Setup, scenario: str) -> tuple["subprocess.P
 def _finish(process: "subprocess.Popen[bytes]", folder: Path) -> Outcome:
     if process.wait():
         raise RuntimeError(f"a run failed:\n{(folder / 'output.txt').read_text()}")
-    step = last_json((folder / "run/logs/worker-0.log").read_text())["step"]
+    step = float(re.findall(r'{"step": ([^}]+)}', (folder / "output.txt").read_text())[0])
     return Outcome(step, json.loads((folder / "run/result.json").read_text())["findings"])
 
 
-def _words(findings: Sequence[dict[str, Any]]) -> str:
+def words(findings: Sequence[dict[str, Any]]) -> str:
+    """Return the findings in a few words."""
     return ", ".join(f"{each['cause']} {each['workers']} {each['cost']:.0%}" for each in findings) or "none"

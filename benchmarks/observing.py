@@ -1,7 +1,7 @@
-"""What observing costs an unmodified DDP or FSDP2 script.
+"""What `paceline observe` and `paceline run` cost an unmodified DDP or FSDP2 script, after its first minute.
 
-A shared machine's speed drifts by more than the effect. So one job under torchrun and one under Paceline are alive together
-and take turns of a few steps. Paceline's other processes slow down both jobs, so their CPU time is reported separately.
+A shared machine's speed drifts by more than the effect. So the jobs are alive together, and take turns of a few steps.
+Background threads and other processes slow down all jobs alike, so their CPU time is reported separately.
 """
 
 import statistics
@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import cycle, islice, permutations
 from multiprocessing.connection import Listener
 from pathlib import Path
 
@@ -19,10 +20,11 @@ import psutil
 from benchmarks.runs import environment, launched
 
 WORKERS = 2
-LAUNCHES = 2
-TURNS = 30  # Per launch and job.
+COMMANDS = ("torchrun", "observe", "run")
+TURNS = 200  # Per job.
 STEPS = 2  # Per turn.
 WARM_UP = 12  # Turns. Paceline compares the workers' batches and weights during the first steps.
+SETTLE_SECONDS = 65
 LIMIT = 0.01
 WRAPPERS = {
     "DDP": "model = torch.nn.parallel.DistributedDataParallel(model)",
@@ -33,18 +35,18 @@ for part in (*model, model):
     fully_shard(part, mesh=mesh)
 """,
 }
-# A transformer with 3.2 million parameters, and 512 tokens per worker and step.
+# A transformer with 0.8 million parameters, and 512 tokens per worker and step.
 SCRIPT = """
-import os, time, torch, torch.distributed as dist
+import os, threading, time, torch, torch.distributed as dist
 from multiprocessing.connection import Client
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-layers = [torch.nn.TransformerEncoderLayer(256, 4, 1024, dropout=0.0, batch_first=True) for _ in range(4)]
+layers = [torch.nn.TransformerEncoderLayer(128, 4, 512, dropout=0.0, batch_first=True) for _ in range(4)]
 model = torch.nn.Sequential(*layers)
 {wrap}
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 torch.manual_seed(dist.get_rank())
-x = torch.randn(8, 64, 256)
+x = torch.randn(8, 64, 128)
 
 referee = Client({address!r})
 referee.send(os.getpid())
@@ -54,40 +56,45 @@ while steps := referee.recv():
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
-    referee.send((time.perf_counter() - start) / steps)
+    seconds = (time.perf_counter() - start) / steps
+    others = [each.ident for each in threading.enumerate() if each.daemon]
+    referee.send((seconds, sum(time.clock_gettime(time.pthread_getcpuclockid(each)) for each in others)))
 dist.destroy_process_group()
 """
 
 
 def rows() -> Iterator[str]:
     """Yield the table, one line at a time."""
-    yield "| script | step under torchrun | cost in the step | 95% interval | other processes, share of all CPUs | limit |"
-    yield "|---|---|---|---|---|---|"
+    yield "| script | command | step under torchrun | cost in the step | 95% interval | background, of all CPUs | limit |"
+    yield "|---|---|---|---|---|---|---|"
     for name, wrap in WRAPPERS.items():
-        launches = [_compare(wrap) for _ in range(LAUNCHES)]
-        pairs = [pair for own, _ in launches for pair in own]
-        costs = sorted(observed / plain - 1 for plain, observed in pairs)
-        half = round(0.98 * len(costs) ** 0.5)  # The ranks that bound a median with 95% confidence.
-        low, high = costs[len(costs) // 2 - half], costs[len(costs) // 2 + half]
-        yield (
-            f"| {name} | {1e3 * statistics.median(plain for plain, _ in pairs):.0f} ms | {statistics.median(costs):+.2%} "
-            f"| {low:+.2%} to {high:+.2%} | {statistics.mean(share for _, share in launches):.2%} | {LIMIT:.0%} |"
-        )
+        times, shares = _compare(wrap)
+        for command in COMMANDS[1:]:
+            costs = sorted(own / plain - 1 for plain, own in zip(times["torchrun"], times[command], strict=True))
+            half = round(0.98 * len(costs) ** 0.5)  # The ranks that bound a median with 95% confidence.
+            low, high = costs[len(costs) // 2 - half], costs[len(costs) // 2 + half]
+            yield (
+                f"| {name} | {command} | {1e3 * statistics.median(times['torchrun']):.0f} ms | {statistics.median(costs):+.2%} "
+                f"| {low:+.2%} to {high:+.2%} | {shares[command] - shares['torchrun']:.2%} | {LIMIT:.0%} |"
+            )
 
 
 class Job:
     """One running job, whose workers step when they are told to."""
 
-    def __init__(self, stack: ExitStack, wrap: str, is_observed: bool) -> None:
+    def __init__(self, stack: ExitStack, wrap: str, kind: str) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
         listener = stack.enter_context(Listener(str(folder / "referee"), backlog=WORKERS))
         script = SCRIPT.format(wrap=wrap, address=listener.address)
-        if is_observed:
+        if kind == "run":
             command, _ = launched(script, WORKERS, "AllReduce", {}, None, 0)
         else:
             (folder / "train.py").write_text(script)
             torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
             command = [*torchrun, f"--nproc-per-node={WORKERS}", str(folder / "train.py")]
+        if kind == "observe":
+            command = [sys.executable, "-m", "paceline.cli", "observe", f"--run-dir={folder}/run", "--", *command]
+        self._thread_seconds = 0.0
         self._process = stack.enter_context(subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL))
         self._workers = [listener.accept() for _ in range(WORKERS)]
         self._pids = {worker.recv() for worker in self._workers}
@@ -98,23 +105,31 @@ class Job:
         """Make a few steps, and return the seconds per step."""
         for worker in self._workers:
             worker.send(STEPS)
-        return max(float(worker.recv()) for worker in self._workers)
+        steps, threads = zip(*(worker.recv() for worker in self._workers), strict=True)
+        self._thread_seconds = sum(threads)
+        return max(steps)
 
     def other_cpu_seconds(self) -> float:
-        """Return the CPU time of the job's processes that are not workers."""
+        """Return the CPU time of the workers' background threads and of the job's other processes."""
         root = psutil.Process(self._process.pid)
-        return sum(sum(each.cpu_times()[:2]) for each in (root, *root.children(True)) if each.pid not in self._pids)
+        others = [each for each in (root, *root.children(True)) if each.pid not in self._pids]
+        return self._thread_seconds + sum(sum(each.cpu_times()[:2]) for each in others)
 
 
-def _compare(wrap: str) -> tuple[list[tuple[float, float]], float]:
-    """Return pairs of step times without and with Paceline, and the extra share of all CPUs that its processes take."""
+def _compare(wrap: str) -> tuple[dict[str, list[float]], dict[str, float]]:
+    """Return each command's step times, and the share of all CPUs that its background work takes."""
     with ExitStack() as stack:
-        jobs = plain, observed = Job(stack, wrap, is_observed=False), Job(stack, wrap, is_observed=True)
-        for job in jobs * WARM_UP:
-            job.turn()
+        jobs = {command: Job(stack, wrap, command) for command in COMMANDS}
+        for command in COMMANDS * WARM_UP:
+            jobs[command].turn()
+        time.sleep(SETTLE_SECONDS)
+        before = {command: job.turn() and job.other_cpu_seconds() for command, job in jobs.items()}
         start = time.monotonic()
-        extra = plain.other_cpu_seconds() - observed.other_cpu_seconds()
-        turns = [{job: job.turn() for job in jobs[:: -1 if number % 2 else 1]} for number in range(TURNS)]
-        extra += observed.other_cpu_seconds() - plain.other_cpu_seconds()
-        share = extra / (time.monotonic() - start) / psutil.cpu_count()
-    return [(times[plain], times[observed]) for times in turns], share
+        times = {command: [] for command in COMMANDS}
+        for order in islice(cycle(permutations(COMMANDS)), TURNS):
+            for command in order:
+                times[command].append(jobs[command].turn())
+        available = (time.monotonic() - start) * psutil.cpu_count()
+        return times, {
+            command: (job.other_cpu_seconds() - before[command]) / available for command, job in jobs.items()
+        }

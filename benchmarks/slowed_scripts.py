@@ -11,7 +11,7 @@ import atexit, gc, json, os, pathlib, random, time, torch, torch.distributed as 
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 SCENARIO, IS_CURED, STEPS, STEP, WIDTH = {scenario!r}, {is_cured}, {steps}, 0.1, 8
-rank = int(os.environ.get("PACELINE_ORDINAL", 0))
+rank = int(os.environ.get("PACELINE_ORDINAL") or os.environ["RANK"])
 world = {workers}
 torch.manual_seed(0)
 starts = []
@@ -72,7 +72,7 @@ def loop(model, optimizer, batches, backward=torch.Tensor.backward):
         optimizer.step()
         after_step(step)
 
-atexit.register(lambda: print(json.dumps({{"step": (starts[-1] - starts[3]) / (len(starts) - 4)}})))
+atexit.register(lambda: rank or print(json.dumps({{"step": (starts[-1] - starts[3]) / (len(starts) - 4)}})))
 """
 SAMPLED = "batches = DataLoader(Tokens(), sampler=DistributedSampler(Tokens()))\n"
 KINDS = {

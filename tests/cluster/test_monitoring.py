@@ -22,6 +22,7 @@ from tests.cluster.conftest import (
     SETTINGS,
     SYSTEM,
     Trainings,
+    checkpoint_volume,
     container_of,
     inside,
     install,
@@ -261,3 +262,40 @@ def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watche
 
 def test_prometheus_logs_no_permission_errors(watched: Watched) -> None:
     assert "forbidden" not in kubectl("logs", "-n", monitoring.NAMESPACE, monitoring.NAME)
+
+
+UNMODIFIED = """
+import time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+while True:
+    model(torch.randn(2)).sum().backward()
+    dist.all_reduce(model.weight.grad)
+    optimizer.step()
+    time.sleep(0.2 * dist.get_rank())
+"""
+
+
+def test_prometheus_names_the_slow_rank_of_an_observed_job(watched: Watched, trainings: Trainings) -> None:
+    watched.trainings.kubectl("delete", "dt", "throttled", "--ignore-not-found", "--wait=false")  # This frees the CPUs.
+    _, service, job = yaml.safe_load_all((ROOT / "manifests/observed-job.yaml").read_text())
+    pod = job["spec"]["template"]["spec"]
+    pod["volumes"][0]["persistentVolumeClaim"]["claimName"] = "checkpoints"
+    (container,) = pod["containers"]
+    launcher = container["command"].index("torchrun")  # The tests' image has torch, but not its programs.
+    container["command"][launcher : launcher + 1] = "python", "-m", "torch.distributed.run"
+    container["args"] = ["--no-python", "python", "-c", UNMODIFIED]
+    with checkpoint_volume(trainings) as folder:
+        trainings.apply(yaml.safe_dump_all([service, job]))
+        query = 'paceline_server_straggler_cost_ratio{training="observed",cause="between_steps"} > 0.5'
+        ((labels, _),) = wait_for(lambda: watched.api.ask(query), "the straggler", 300)
+        assert labels["worker"] == "1"
+        query = 'paceline_worker_gradient_latency_seconds_count{training="observed",worker="1"}'
+        ((labels, _),) = wait_for(lambda: watched.api.ask(query), "its gradient latency")
+        assert labels["pod"].startswith("observed-1-")
+        observed = Watched(watched.api, trainings, watched.since)
+        table = "Who makes the others wait", "Share of all waiting"
+        wait_for(lambda: watched.api.ask('training_worker:paceline_lag_share:ratio5m{training="observed"}'), "its lag")
+        assert wait_for(lambda: observed.training("observed").shown(*table), "the dashboard")[0][0] == "1"
+        wait_for(lambda: "worker-1 makes the others wait" in paceline("top", f"{folder}/observed"), "the folder")

@@ -36,9 +36,17 @@ def join(rank=0, size=1, name="store"):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     dist.init_process_group("gloo", f"file://{os.getcwd()}/{name}", rank=rank, world_size=size)
 """
+# Without these options of Popen, the command is forked from an interpreter that has imported torch.
+FORKS = """
+import subprocess
+class Popen(subprocess.Popen):
+    def __init__(self, *arguments, close_fds=None, preexec_fn=None, **options):
+        super().__init__(*arguments, **options)
+subprocess.Popen = Popen
+"""
 
 
-def start(folder, *words, options=(), setup="", **more):
+def start(folder, *words, options=(), setup=FORKS, **more):
     """Start an observer in `folder`, after the Python statements in `setup`."""
     main = f"{setup}\nimport sys, paceline.cli; sys.exit(paceline.cli.main())"
     command = [sys.executable, "-c", main, "observe", "--run-dir=run", *options, "--", *words]

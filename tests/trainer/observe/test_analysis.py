@@ -25,7 +25,7 @@ def analysis(folder, observer=FIRST):
 
 
 def named(result):
-    return [(each["workers"], each["location"]["line"], round(each["cost"], 2)) for each in result["findings"]]
+    return [(list(each["workers"]), each["location"]["line"], round(each["cost"], 2)) for each in result["findings"]]
 
 
 def top(folder, capsys):

@@ -40,10 +40,10 @@ dist.destroy_process_group()
 
 
 def test_slow_line_is_named_after_torchrun_restarts(tmp_path):
-    script(tmp_path, RESTARTS)
+    words = script(tmp_path, RESTARTS)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    _, errors = observe(tmp_path, *TORCHRUN, f"--master-port={port}", "--max-restarts=1", "train.py")
+    _, errors = observe(tmp_path, *TORCHRUN, f"--master-port={port}", "--max-restarts=1", "--no-python", *words)
     outcome = result(tmp_path)
     assert (outcome["result"], outcome["observed_attempt"], outcome["version"]) == ("Succeeded", 2, 30)
     finding = outcome["findings"][0]
@@ -78,7 +78,7 @@ def test_hanging_rank_shows_its_stack_and_is_left_alone(tmp_path, capsys):
 def test_streams_files_and_exit_code_pass_through(tmp_path):
     with (tmp_path / "inherited").open("w") as file:
         text = f'cat; echo "$0" >&2; echo open >/dev/fd/{file.fileno()}; exit 7'
-        with start(tmp_path, "sh", "-c", text, "-- $(x)", pass_fds=[file.fileno()]) as process:
+        with start(tmp_path, "sh", "-c", text, "-- $(x)", setup="", pass_fds=[file.fileno()]) as process:
             output, errors = process.communicate("input")
     assert (process.returncode, output, (tmp_path / "inherited").read_text()) == (7, "input", "open\n")
     assert errors.startswith("-- $(x)\npaceline: nothing was measured")

@@ -74,7 +74,12 @@ for step in [one_call_per_group] * 4 + [torch.compile(lambda: optimizer.step(), 
 compiled = [code().co_filename for code in convert_frame.input_codes.seen if code()]
 assert compiled and not any("/paceline/" in file for file in compiled), compiled
 
-for exported in (torch.jit.script(model), torch.jit.trace(model, x), copy.deepcopy(model)):
+class OneGraph(torch.optim.SGD):
+    def step(self):
+        x.add_(1)
+torch.compile(lambda own=OneGraph([x]): own.step(), backend="eager", fullgraph=True)()
+
+for exported in (torch.jit._script.script(model), torch.jit._trace.trace(model, x), copy.deepcopy(model)):
     assert torch.equal(exported(x), model(x))
 torch.save(model, saved := io.BytesIO())
 assert b"paceline" not in saved.getvalue()
@@ -89,5 +94,6 @@ assert reference() is None
 def test_zero_and_compiled_steps_count_once_and_the_model_can_be_exported(tmp_path):
     _, errors = observe(tmp_path, *script(tmp_path, OTHER_STEPS))
     assert "stopped measuring" not in errors
+    assert "does not know how to trace" not in errors
     assert result(tmp_path)["version"] == 8
     assert '"stage":3' in next(tmp_path.glob("run/attempts/1/*.jsonl")).read_text()

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from paceline._torch import compat
 from paceline._torch.introspection import callers
 from paceline._torch.module_hooks import skip_frames
 from paceline_core.errors import UsageError
@@ -20,6 +21,7 @@ ADDED_LATE = (
     "the optimizer's parameters changed after paceline.distribute(); give it all parameters before that call, "
     "including frozen ones, which requires_grad_(True) can unfreeze at any time"
 )
+TRACER = "torch._dynamo.symbolic_convert:InstructionTranslator.current_tx"
 StepHook = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], Any]  # As for Optimizer.register_step_pre_hook.
 ParameterStates = dict[torch.Tensor, dict[str, Any]]
 
@@ -40,6 +42,10 @@ def on_any_step(before: StepHook, after: StepHook) -> list[RemovableHandle]:
 
 def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:
     def call(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if torch.compiler.is_compiling():
+            if owner is None and _needs_one_graph():
+                return None  # The step is not measured.
+            torch._dynamo.graph_break()  # As torch's optimizers do. The hook then runs between the graphs.
         step = sys._getframe(1)  # torch's wrapper around step(), which calls the hooks.
         for frame in callers(step):
             if frame.f_code is step.f_code and (owner is None or frame.f_locals["self"] is owner):
@@ -48,6 +54,19 @@ def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:
 
     skip_frames(call)
     return call
+
+
+def _needs_one_graph() -> bool:
+    """Return True if the compiler, which calls this while it traces, may not break the graph."""
+    try:
+        tracer = compat.find(TRACER)()
+        return bool(tracer.one_graph or getattr(tracer, "error_on_graph_break", False))
+    except (AttributeError, TypeError):
+        return True
+
+
+# This is what torch.compiler.assume_constant_result does, which would import the compiler.
+vars(_needs_one_graph)["_dynamo_marked_constant"] = True
 
 
 class RemoteOptimizer(Protocol):
