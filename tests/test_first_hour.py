@@ -25,6 +25,11 @@ def commands(page: Path) -> list[list[str]]:
     return [words for line in text.splitlines() if (words := shlex.split(line, comments=True))]
 
 
+def needs_endless_training(words: list[str]) -> bool:
+    """Return True for the commands that profile a running training, and for the one that starts it."""
+    return words[1] == "profile" or "--collect-garbage-every" in words
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: p.name)
 def test_documented_commands_and_make_targets_exist(page: Path) -> None:
     for words in commands(page):
@@ -36,7 +41,7 @@ def test_documented_commands_and_make_targets_exist(page: Path) -> None:
 
 def test_every_page_with_commands_has_a_test() -> None:
     """The tests are below, in tests/cluster/test_documented_commands.py and in tests/test_packaging.py."""
-    here = {"README", "tutorial", "stragglers", "monitoring", "tuning"}
+    here = {"README", "tutorial", "stragglers", "monitoring"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     examples.add("gpus")  # In tests/trainer/doctor.
     on_cluster = {
@@ -80,7 +85,7 @@ def test_documented_commands_run_in_order(tmp_path: Path) -> None:
         tuple(words[1:])
         for name in ("README.md", "docs/tutorial.md", "docs/stragglers.md", "docs/monitoring.md")
         for words in commands(ROOT / name)
-        if Path(words[0]).name == "paceline"
+        if Path(words[0]).name == "paceline" and not needs_endless_training(words)
     ]
     for arguments in dict.fromkeys(typed):
         if arguments == ("run", "manifests/examples/fine-tuning.yaml"):
@@ -108,7 +113,8 @@ while not paceline.mean(float(pathlib.Path("stop").exists())):
 def test_tuning_commands_profile_a_running_training(tmp_path: Path) -> None:
     """The command for a cluster is covered by tests/trainer/cli/test_profile.py."""
     (tmp_path / "train.py").write_text(ENDLESS)
-    local = [words for words in commands(ROOT / "docs/tuning.md") if "-n" not in words]
+    typed = filter(needs_endless_training, commands(ROOT / "docs/stragglers.md"))
+    local = sorted((words for words in typed if "-n" not in words), key=lambda words: words[1] != "run")
     run, *profiles = ([sys.executable, "-m", "paceline.cli", *words[1:]] for words in local)
     training = subprocess.Popen(run, cwd=tmp_path, env=environment())
     try:
