@@ -24,7 +24,7 @@ The [integrations](api-integrations.md) and the [cluster client](api-client.md) 
 CLIENT_HEAD = f"""# Client API
 
 Everything that `paceline.client` exports. {GENERATED}
-For a guide, see [Submitting a script](submit.md#from-python)."""
+For a guide, see [Submitting a script](submit.md)."""
 INTEGRATIONS_HEAD = f"""# Integrations API
 
 The classes in `paceline.integrations`. {GENERATED}

@@ -17,7 +17,7 @@ from tests.support.charts_chart import CHART, files, of_kind, render
 ROOT = CHART.parents[1]
 FOREIGN_ACCOUNT = r"(ghcr\.io|github\.com|githubusercontent\.com)/paceline"
 # These files keep the released image names working, or explain them.
-MAY_NAME_IT = ("images/build", "docs/kubernetes.md", "CHANGELOG.md", "tests")
+MAY_NAME_IT = ("images/build", "CHANGELOG.md", "tests")
 LINKED = {"prometheusRule": {"enabled": True}, "dashboards": {"enabled": True}}
 
 
