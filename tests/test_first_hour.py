@@ -65,12 +65,15 @@ def snippet(kind: str) -> str:
 def test_tutorial_script_trains_standalone_and_distributed(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml"))
-    for how in ([sys.executable, "train.py"], command(Path("mine.yaml"), tmp_path / "run")):
+    for how in ([sys.executable, "train.py"], command(Path("mine.yaml"), tmp_path / "runs/resumed")):
         done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
         assert done.returncode == 0, done.stdout + done.stderr
         (accuracy,) = re.findall(r"epoch 9: ([\d.]+)%", done.stdout)
         assert float(accuracy) > 90
         (tmp_path / "newest.pt").unlink()  # it was saved, each time
+    loading = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)[-1]
+    printed = subprocess.check_output([sys.executable, "-c", loading], cwd=tmp_path, text=True, timeout=280)
+    assert float(printed.partition("%")[0]) > 90
 
 
 @pytest.mark.slow
