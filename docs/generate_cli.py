@@ -14,7 +14,10 @@ TARGET = Path(__file__).with_name("cli.md")
 HEAD = """# Command line
 
 `make docs` generates this page from the parser of the `paceline` command; do not edit it.
-The exit code is 0 on success, 1 if the training failed, 2 for invalid input and 130 after an interrupt."""
+The exit code is 0 on success, 1 if the training failed, 2 for invalid input and 130 after an interrupt.
+
+In the commands that reach a cluster, `-n` (`--namespace`) and `--context` default to kubectl's current ones."""
+CLUSTER_OPTIONS = {"namespace": "[-n NAMESPACE]", "context": "[--context NAME]"}
 
 
 def syntax(action: argparse.Action) -> str:
@@ -37,9 +40,11 @@ def commands(parser: argparse.ArgumentParser, name: str, summary: str) -> Iterat
             return
     arguments = [action for action in parser._actions if action.dest != "help" and action.help != argparse.SUPPRESS]
     positionals = [syntax(action) for action in arguments if not action.option_strings]
+    cluster = [CLUSTER_OPTIONS[action.dest] for action in arguments if action.dest in CLUSTER_OPTIONS]
+    arguments = [action for action in arguments if action.dest not in CLUSTER_OPTIONS]
     yield f"## {name}"
     needs = f" Needs the extra `{extra}`." if (extra := parser.get_default("extra")) else ""
-    yield f"`{' '.join([name, *positionals])}`: {summary.rstrip('.')}.{needs}"
+    yield f"`{' '.join([name, *positionals, *cluster])}`: {summary.rstrip('.')}.{needs}"
     described = [f"* `{syntax(action)}`: {action.help % vars(action)}" for action in arguments if action.help]
     if described:
         yield "\n".join(described)

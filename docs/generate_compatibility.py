@@ -1,7 +1,7 @@
 """Generate docs/compatibility.md from the rows of tests/compatibility. With --check, only verify that it is current."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -23,13 +23,11 @@ workers, early stopping with the best weights, and saving for inference. A refus
 
 {}
 
-A worker [cannot be replaced alone](fault-tolerance.md#when-replacement-falls-back-to-a-full-restart) if the script
-registers a weight average or its best weights. An [unmodified DDP or FSDP script](torch-distributed.md) gets the
-diagnosis and full restarts, and saves its own checkpoints.
+See also [what happens to a lost worker](scripts.md#what-each-kind-of-script-gets).
 
-## Reading the other tables
+## Reading the results
 
-Each row is a script that the tests run alone and on two workers in every mode.
+Each entry below is a script that the tests run alone and on two workers in every mode.
 
 * **same**: all workers and the saved file have identical weights, within 1e-6 (relative to the largest weight) of one
   process that sees the whole batch. Models use float64 to limit rounding, except in rows about precision. Asynchronous
@@ -58,18 +56,29 @@ def page() -> Iterator[str]:
     for each in integrations.INTEGRATIONS:
         yield f"| {each.title} | {outcomes} | {each.note} |\n"
     for subject, rows in SUBJECTS.items():
-        yield f"\n## {subject}\n\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
-        for row in rows:
+        yield f"\n## {subject}\n"
+        yield from _subject(rows)
+
+
+def _subject(rows: Sequence[Row]) -> Iterator[str]:
+    """Yield a list of the scripts that need no comment, and a table of the others."""
+    plain = [row for row in rows if not row.note and all(_outcome(row, mode) == "same" for mode in MODES)]
+    if plain:
+        yield "\nThe **same** in every mode:\n\n"
+        yield from (f"* {row.title or row.name}\n" for row in plain)
+    if others := [row for row in rows if row not in plain]:
+        yield f"\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
+        for row in others:
             name = (row.title or row.name).replace("|", "\\|")
             yield f"| {name} | {' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note} |\n"
 
 
 def _combinations() -> Iterator[str]:
-    yield f"| Model | {' | '.join(combinations.SCRIPTS.values())} | A lost worker |"
-    yield "|---" * (len(combinations.SCRIPTS) + 2) + "|"
+    yield f"| Model | {' | '.join(combinations.SCRIPTS.values())} |"
+    yield "|---" * (len(combinations.SCRIPTS) + 1) + "|"
     for name, kind in combinations.KINDS.items():
         cells = (_cell(combinations.REFUSED.get((script, name))) for script in combinations.SCRIPTS)
-        yield f"| {kind.title} | {' | '.join(cells)} | {'restarts all' if kind.is_sharded else 'is replaced alone'} |"
+        yield f"| {kind.title} | {' | '.join(cells)} |"
 
 
 def _cell(cure: str | None) -> str:
