@@ -15,6 +15,7 @@ HEAD = """# Command line
 
 `make docs` generates this page from the parser of the `paceline` command; do not edit it.
 The exit code is 0 on success, 1 if the training failed, 2 for invalid input and 130 after an interrupt.
+`paceline observe` exits as its command does.
 
 In the commands that reach a cluster, `-n` (`--namespace`) and `--context` default to kubectl's current ones."""
 CLUSTER_OPTIONS = {"namespace": "[-n NAMESPACE]", "context": "[--context NAME]"}
