@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from paceline.cli import main
-from paceline.doctor import local_runs, machine
+from paceline.doctor import bug_report, local_runs, machine
 from paceline.doctor.command import pod_gpus
 from paceline.doctor.findings import Finding, Result, merged, table
 from paceline.worker.gpu_driver import Driver
@@ -23,7 +23,7 @@ from tests.support.runs import command, environment, manifest, write
 DOCTOR = [sys.executable, "-P", "-m", "paceline.cli", "doctor"]
 MACHINE = ["software", "driver", "device", "collectives", "bandwidth"]
 TRAININGS = ["AllReduce", "AllReduce straggler", "Synchronous", "Synchronous straggler", "LocalSteps"]
-TRAININGS += ["AllReduce bfloat16", "Synchronous bfloat16", "DDP", "FSDP2", "killed worker"]
+TRAININGS += ["AllReduce bfloat16", "Synchronous bfloat16", "DDP", "FSDP2", "killed worker", "sharded resume"]
 
 
 def rows(output: str, prefix: str = "") -> dict[str, tuple[str, str]]:
@@ -40,11 +40,19 @@ def assert_passed(findings: dict[str, tuple[str, str]], checks: list[str]) -> No
 @pytest.mark.exclusive
 def test_doctor_passes_on_cpus(tmp_path: Path) -> None:
     variables = environment() | {"CUDA_VISIBLE_DEVICES": "", "TMPDIR": str(tmp_path)}
-    done = subprocess.run(DOCTOR, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=280)
+    variables |= {"CXX": "missing", "FI_AUTH_KEY": "a b"}  # Generating code is slow, so only the sweep does it.
+    arguments = [*DOCTOR, "--report", "report.md"]
+    done = subprocess.run(arguments, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert_passed(rows(done.stdout), MACHINE + TRAININGS)
-    assert "6 of 6: killed worker, training on 2 workers" in done.stderr
+    assert "6 of 9: killed worker, training on 2 workers" in done.stderr
     assert re.match("resumed at step (15|30);", rows(done.stdout)["killed worker"][1])
+    findings = rows((tmp_path / "report.md").read_text())
+    assert findings == rows(done.stdout)
+    assert re.match("resumed at step (15|30);", findings["sharded resume"][1])
+    assert findings["torch.compile"][1].startswith("only traced, for lack of a compiler for cpu; 40 steps")
+    assert findings["graph capture"] == ("warning", "not tested, because it needs a GPU for each worker")
+    assert "FI_AUTH_KEY=(not shown)" in findings["settings"][1]
     assert list(tmp_path.glob("paceline-*")) == []
 
 
@@ -58,7 +66,7 @@ def test_doctor_passes_when_run_as_a_training(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stdout
     findings = rows(done.stdout, "[worker-0] ")
-    assert_passed(findings, [*MACHINE, "AllReduce across pods", *TRAININGS])
+    assert_passed(findings, [*MACHINE, "AllReduce across pods", *TRAININGS, "torch.compile"])
     assert "on 3 workers" in findings["collectives"][1]
 
 
@@ -90,6 +98,30 @@ def test_ctrl_c_prints_the_findings_so_far(tmp_path: Path) -> None:
     assert rows(output)["device"][0] == "ok"
     assert "interrupted" in rows(output)["doctor"][1]
     assert list(tmp_path.glob("paceline-*")) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("denied: hunter two, rank 1", "denied: (not shown), rank 1"),
+        ("via https://me:hunter@proxy failed", "via (not shown) failed"),
+        ("with hf_hunter0123456789", "with (not shown)"),
+        ("NCCL_DEBUG=INFO password=hunter", "NCCL_DEBUG=INFO password=(not shown)"),
+    ],
+)
+def test_report_hides_secrets_in_findings_and_logs(tmp_path: Path, text: str, shown: str) -> None:
+    (tmp_path / "worker-0.log").write_text(text)
+    report = tmp_path / "report.md"
+    variables = {"API_TOKEN": "hunter two", "XDG_SESSION_ID": "1", "OTHER": "hunter"}
+    bug_report.write(report, [Finding("DDP run", Result.FAILED, text)], {"DDP": tmp_path}, variables)
+    assert "hunter" not in report.read_text()
+    assert report.read_text().endswith(f"| {shown} |\n\n## DDP: the end of worker-0.log\n\n    {shown}\n")
+
+
+@pytest.mark.parametrize("name", [".", "missing/report.md"])
+def test_unwritable_report_is_rejected_at_once(tmp_path: Path, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", "--report", str(tmp_path / name)]) == 2
+    assert "name a file in a writable folder" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("workers", ["1", "-3", "65"])

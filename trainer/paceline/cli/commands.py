@@ -144,6 +144,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.set_defaults(submit_parser=cluster_options.add(commands, _given))
     doctor = commands.add_parser("doctor", help="check the GPUs, the driver and the collectives with short trainings")
     doctor.add_argument("--workers", type=int, metavar="N", help="worker processes (default: one per GPU, at least 2)")
+    doctor.add_argument("--report", type=Path, metavar="FILE", help="write a file without secrets for a bug report")
     doctor.set_defaults(command=_doctor, extra="trainer")
     _add_views(commands)
     return parser
@@ -328,7 +329,7 @@ def _timeouts() -> Timeouts:
 def _doctor(options: argparse.Namespace) -> int:
     from paceline.doctor.command import doctor
 
-    return doctor(options.workers)
+    return doctor(options.workers, options.report)
 
 
 def _top(options: argparse.Namespace) -> int:

@@ -4,9 +4,10 @@ import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 
 from paceline import startup
-from paceline.doctor import local_runs
+from paceline.doctor import bug_report, local_runs
 from paceline.doctor.findings import Finding, Result, table, verdict
 from paceline.launcher.run_processes import gpus
 from paceline.terminal import standard_streams
@@ -25,6 +26,7 @@ class Examination:
 
     def __init__(self) -> None:
         self.findings: list[Finding] = []
+        self.logs: dict[str, Path] = {}  # The log folder of each failed run, by its check.
         self._start = time.monotonic()
 
     @property
@@ -53,6 +55,7 @@ class Examination:
             folder = local_runs.check(training, workers, checks_machine and is_first, self.add)
             if folder is not None:
                 has_ring_failed |= is_first
+                self.logs[training.name] = folder / "logs"
                 self.show(f"  its logs are in {folder / 'logs'}")
 
     def check_cluster(self, launch: Launch) -> None:
@@ -90,13 +93,20 @@ def _forget_worker_variables() -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(kept)
 
 
-def doctor(workers: int | None) -> int:
-    """Make all checks and return the exit code. Raises SpecError, or KeyboardInterrupt after printing the table."""
+def doctor(workers: int | None, report: Path | None = None) -> int:
+    """Make all checks, write a `report` for a bug report if asked to, and return the exit code.
+
+    Raises SpecError, or KeyboardInterrupt after printing the table and writing the report.
+    """
     launch = Launch.from_environment(os.environ)
     if launch is not None and not (launch.role is Role.WORKER and launch.spec.ring and workers is None):
         raise SpecError([f"as a training, the doctor needs topology {WITHOUT_SERVERS} and takes no --workers"])
     if workers is not None and not LEAST_WORKERS <= workers <= MOST_WORKERS:
         raise SpecError([f"--workers {workers}: must be from {LEAST_WORKERS} to {MOST_WORKERS}"])
+    is_main = launch is None or launch.ordinal == 0
+    if report is not None and is_main:
+        bug_report.check_writable(report)
+    environment = dict(os.environ)  # The checks in a pod remove variables.
     examination = Examination()
     try:
         if launch is None:
@@ -108,7 +118,10 @@ def doctor(workers: int | None) -> int:
         raise
     finally:
         print(f"\n{table(examination.findings)}\n", flush=True)
-    if launch is not None and launch.ordinal != 0:
+        if report is not None and is_main:
+            bug_report.write(report, examination.findings, examination.logs, environment)
+            examination.show(f"wrote {report}; it can name hosts and paths, so read it before you share it")
+    if not is_main:
         return 0  # A failure here would stop worker 0, which has the same findings and more checks to make.
     examination.show(f"failed checks: {examination.failures}" if examination.failures else "no check failed")
     return FAILED if examination.failures else 0

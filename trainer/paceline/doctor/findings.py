@@ -15,6 +15,10 @@ LONGEST = 600  # Characters in a cell.
 DDP = "DDP"
 FSDP2 = "FSDP2"
 KILLED = "killed worker"
+SHARDED_RESUME = "sharded resume"
+COMPILED = "torch.compile"
+CAPTURE = "graph capture"
+RESUMING = (KILLED, SHARDED_RESUME)
 
 
 class Result(StrEnum):

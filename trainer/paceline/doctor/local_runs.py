@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from paceline import manifest
-from paceline.doctor.findings import DDP, FSDP2, KILLED, Finding, verdict
+from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, Finding, Result, verdict
 from paceline.launcher.preflight import Request
 from paceline.launcher.run import run
 from paceline_core.modes import MODES, Mode
@@ -42,7 +42,7 @@ TRAININGS = (
     RING,
     Training(next(m for m in MODES.values() if not m.ring and m.knobs.local is None and m.knobs.waits_for_all)),
     Training(next(mode for mode in MODES.values() if mode.knobs.local is not None)),
-    *(Training(RING.mode, trial) for trial in (DDP, FSDP2, KILLED)),
+    *(Training(RING.mode, trial) for trial in (DDP, FSDP2, *RESUMING, COMPILED, CAPTURE)),
 )
 
 
@@ -94,7 +94,9 @@ def check(training: Training, workers: int, checks_machine: bool, found: Callabl
         if code and not collector.error:
             raise KeyboardInterrupt
         if code:
-            found(verdict(f"{training.name} run", False, collector.error))
+            # A machine that cannot compile or capture still trains the scripts that do neither.
+            result = Result.WARNING if training.trial in (COMPILED, CAPTURE) else Result.FAILED
+            found(Finding(f"{training.name} run", result, collector.error))
             return folder.rename(tempfile.mkdtemp(prefix="paceline-doctor-"))
     if is_slowed:
         found(check_straggler(training.name, collector.ending["verdict"]))
@@ -122,7 +124,7 @@ def _manifest(training: Training, workers: int, arguments: list[str]) -> dict[st
         "gradients": {"timeoutSeconds": WAIT_SECONDS, "bucketMib": BUCKET_MIB},
         "runPolicy": {"backoffLimit": 0, "startTimeoutSeconds": WAIT_SECONDS},
     }
-    if training.trial == KILLED:
+    if training.trial in RESUMING:
         spec["checkpoint"] = {"everySteps": CHECKPOINT_STEPS}
         spec["runPolicy"]["backoffLimit"] = 1
     if not mode.ring:

@@ -13,6 +13,7 @@ import torch
 import paceline
 from paceline._torch.device import name as device_name
 from paceline.doctor.findings import Finding, Result, verdict
+from paceline.manifest.redaction import HIDDEN, secret
 from paceline.worker import gpu_driver
 from paceline_core.devices import CUDA_DEVICES
 from paceline_core.launch import PREFIX
@@ -50,7 +51,8 @@ def check(device: torch.device) -> list[Finding]:
     ]
     if any(RDMA_DEVICES.glob("uverbs*")):
         findings.append(check_rdma(_can_load("libibverbs.so.1"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]))
-    if settings := sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith(SETTINGS)):
+    shown = {name: HIDDEN if secret(name, value) else value for name, value in os.environ.items()}
+    if settings := sorted(f"{name}={value}" for name, value in shown.items() if name.startswith(SETTINGS)):
         findings.append(Finding("settings", Result.OK, " ".join(settings)))
     return findings
 
@@ -89,8 +91,13 @@ def _check_device(device: torch.device) -> Finding:
     return verdict("device", is_right, f"{name} multiplies matrices {'correctly' if is_right else 'wrongly'}")
 
 
+def find_compiler() -> str | None:
+    """Return the path of the C++ compiler, if there is one."""
+    return shutil.which(os.environ["CXX"]) if "CXX" in os.environ else shutil.which("g++") or shutil.which("clang++")
+
+
 def _check_compiler() -> Finding:
-    compiler = shutil.which(os.environ.get("CXX", "g++")) or shutil.which("clang++")
+    compiler = find_compiler()
     if compiler is None:
         return Finding("compiler", Result.WARNING, "there is no C++ compiler, which torch.compile needs; install g++")
     return Finding("compiler", Result.OK, f"{Path(compiler).name} is available for torch.compile")

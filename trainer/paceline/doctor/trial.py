@@ -53,7 +53,7 @@ class Trial:
     """One worker's part in a training. The caller distributes or wraps `model`, trains it, and asks for the verdict."""
 
     def __init__(self, device: torch.device, dtype: torch.dtype = torch.float32, steps: int = STEPS) -> None:
-        self._device = device
+        self.device = device
         self._dtype = dtype
         self.model = _network().to(device, dtype)
         shape = (steps, paceline.world_size(), BATCH_SIZE, FEATURES)
@@ -65,9 +65,9 @@ class Trial:
 
     def train(self, model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor] = ()) -> None:
         """Make a step on each batch, by default on this worker's part of `data`."""
-        for batch in batches or self.data[:, paceline.rank()].to(self._device):
+        for batch in batches or self.data[:, paceline.rank()].to(self.device):
             optimizer.zero_grad()
-            _loss(model, batch.to(self._device, self._dtype)).backward()
+            _loss(model, batch.to(self.device, self._dtype)).backward()
             optimizer.step()
 
     def compare(self, check: str) -> Finding:
@@ -77,7 +77,7 @@ class Trial:
         worst = max(paceline.all_gather(float(distance.nan_to_num(math.inf, math.inf))))
         limit = TOLERANCES[self._dtype]
         detail = (
-            f"{len(self.data)} steps on {paceline.world_size()} workers ({self._device.type}) differ from one process "
+            f"{len(self.data)} steps on {paceline.world_size()} workers ({self.device.type}) differ from one process "
             f"on the CPU by {worst:.1e}; the limit is {limit}"
         )
         return verdict(check, worst <= limit, detail)
