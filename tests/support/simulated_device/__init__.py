@@ -12,6 +12,7 @@ A process has the device if its environment includes `variables()`, and so do it
 | reuses freed memory in its stream | Using it in another stream is an error without a wait before, and a wait or `record_stream` after. |
 | reduces with NCCL | The backend `simccl` makes the stream wait for the slowest rank. Gloo accepts device tensors too. |
 | is silent about a dead peer | Waits block, without running signal handlers, until the group's timeout aborts the process. |
+| captures graphs | After `import torch_sim.graphs`, a thread that queries or waits for an event without relaxing its mode invalidates a capture. |
 | serves one rank | `simccl` refuses ranks with the same CUDA_VISIBLE_DEVICES. |
 
 The virtual clock runs with the real one. After `torch.sim.skip_waits()`, a wait moves it forward instead of sleeping, and
@@ -20,7 +21,7 @@ The virtual clock runs with the real one. After `torch.sim.skip_waits()`, a wait
 A race is raised by every later wait, as CUDA's errors are. A script for Accelerate imports `torch_sim.accelerate` first.
 
 A process has only one device, and a random operator behind a collective blocks the host. There are no sparse tensors,
-graphs or drivers, and two streams that use long-lived memory without a wait between them go unnoticed.
+graph replays or drivers, and two streams that use long-lived memory without a wait between them go unnoticed.
 """
 
 import os

@@ -53,7 +53,7 @@ def beside_captures() -> Iterator[None]:
     remain forbidden. This does nothing until the script has initialized CUDA, so a long-lived thread must enter it for
     each piece of work.
     """
-    exchange = _capture_mode_exchange() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+    exchange = _capture_mode_exchange()
     mode = ctypes.c_int(RELAXED)  # Each successful call swaps this with the thread's mode, and returns 0.
     if exchange is None or exchange(ctypes.byref(mode)) != 0:
         yield
@@ -64,11 +64,15 @@ def beside_captures() -> Iterator[None]:
         exchange(ctypes.byref(mode))
 
 
-@cache
 def _capture_mode_exchange() -> Any:
     """Return the NVIDIA driver's function, or None. That of the CUDA runtime could create a context on GPU 0."""
+    return _driver_function("cuThreadExchangeStreamCaptureMode") if torch.cuda.is_initialized() else None
+
+
+@cache
+def _driver_function(symbol: str) -> Any:
     try:
-        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+        return ctypes.CDLL("libcuda.so.1")[symbol]
     except (OSError, AttributeError):
         return None
 

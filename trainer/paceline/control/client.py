@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from paceline._torch.device import beside_captures
 from paceline.control.journal import journal
 from paceline.control.messages import Checksums, Leave, Report, ServerTime
 from paceline.control.own_process import is_whole_replica
@@ -161,8 +162,9 @@ class ControlClient:
     def _try(self, *actions: Callable[[], None]) -> None:
         """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
         try:
-            for each in actions:
-                each()
+            with beside_captures():  # Reports read the device's events.
+                for each in actions:
+                    each()
         except Exception as error:
             if str(error) != self._last_warning:
                 self._last_warning = str(error)

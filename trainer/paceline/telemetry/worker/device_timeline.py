@@ -46,7 +46,8 @@ class DeviceTimeline:
 
     def is_waiting(self) -> bool:
         """Return True if the device is within such a wait now."""
-        return any(begin.event.query() and not end.event.query() for begin, end in list(self._waits))
+        with devices.beside_captures():
+            return any(begin.event.query() and not end.event.query() for begin, end in list(self._waits))
 
     def host_times(self, stamps: Sequence[Stamp]) -> list[float]:
         """Return when the device reached each of a step's completed stamps, on the host's clock.

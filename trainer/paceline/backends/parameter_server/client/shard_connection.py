@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from paceline._torch.device import beside_captures
 from paceline.backends.parameter_server import untrained_codec
 from paceline.backends.parameter_server.bucket_codec import bucket_codecs
 from paceline.backends.parameter_server.client.gradient_encoder import GradientEncoder
@@ -332,7 +333,8 @@ def _expect(channel: Channel, *kinds: FrameKind) -> Header:
 
 def _wait_for(transfers: Sequence[Any]) -> None:
     for event in transfers:
-        event.synchronize()
+        with beside_captures():
+            event.synchronize()
 
 
 def answers(commits: Sequence[Commit]) -> list[PushAnswer]:
