@@ -220,6 +220,22 @@ def test_machine_evidence_changes_the_advice(machine, evidence, advice):
 
 
 @pytest.mark.parametrize(
+    ("own", "other", "ending"),
+    [
+        (900, 1700, "held at 900 MHz by its power limit, while the others run at 1700 MHz"),
+        (1650, 1700, "(2.0 times as long)"),
+        (1700, 1650, "(2.0 times as long)"),
+        (900, None, "(2.0 times as long)"),
+    ],
+)
+def test_power_limit_is_blamed_only_for_a_lower_clock(own, other, ending):
+    facts = [WorkerFacts(gpu_clock=clock, gpu_limits=("its power limit",)) for clock in (other, own)]
+    (finding,) = train(on({1}, compute=2), workers=2, facts=facts)[0].overall_findings()
+    assert finding.evidence.endswith(ending)
+    assert ("power limit" in finding.advice) == ("power limit" in ending)
+
+
+@pytest.mark.parametrize(
     ("workers", "words"),
     [
         ([2], "worker-2"),

@@ -11,7 +11,9 @@ from paceline_core.diagnosis.samples import Activity, Line, Lines
 from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import Losses
 
+POWER_LIMIT = "its power limit"  # As workers report it in `gpu_limits`.
 CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
+CLOCK_SHARE = 0.25  # A GPU's lower clock is evidence if it explains this share of the extra compute.
 NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
 NAMED_COST = 0.03  # and this share of the step.
 
@@ -71,7 +73,7 @@ def finding(loss: Loss, losses: Losses, facts: Sequence[WorkerFacts]) -> Finding
     if loss.setting is not None:
         evidence, advice = loss.setting
     elif loss.gaps:
-        evidence, advice = _of_workers(loss, losses, own, _advice(loss, line, own))
+        evidence, advice = _of_workers(loss, losses, own, facts, _advice(loss, line, own))
     else:
         evidence, advice = _of_nobody(loss, per_step, own), _advice(loss, line, own)
     if line is not None:
@@ -97,7 +99,9 @@ def duration(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
-def _of_workers(loss: Loss, losses: Losses, worst: WorkerFacts, advice: str) -> tuple[str, str]:
+def _of_workers(
+    loss: Loss, losses: Losses, worst: WorkerFacts, facts: Sequence[WorkerFacts], advice: str
+) -> tuple[str, str]:
     cause = loss.cause
     gap = statistics.fmean(loss.gaps.values())
     if cause is Cause.UNEVEN_STAGES:
@@ -111,11 +115,28 @@ def _of_workers(loss: Loss, losses: Losses, worst: WorkerFacts, advice: str) -> 
         return f"{evidence}, and {throttled}", RAISE_CPU_LIMIT
     if cause is not Cause.COMPUTE:
         return evidence, advice
-    if worst.gpu_limits:
-        return f"{evidence}, and the GPU is held at {worst.gpu_clock} MHz by {' and '.join(worst.gpu_limits)}", COOL_GPU
+    clocks = [each.gpu_clock for rank, each in enumerate(facts) if each.gpu_clock and rank not in loss.gaps]
+    if held := _held_clock(worst, clocks, gap * losses.steps / losses.compute if losses.compute > 0 else 0.0):
+        return f"{evidence}, and {held}", COOL_GPU
     if worst.cpu.waiting >= CONTENDED:
         evidence += f", and it waits for a CPU for {worst.cpu.waiting:.0%} of the time"
     return evidence, SLOW_MACHINE
+
+
+def _held_clock(worker: WorkerFacts, others: Sequence[int], extra: float) -> str | None:
+    """Describe what holds a GPU's clock down, if that can explain its `extra` share of compute time.
+
+    A healthy GPU under load is often at its power limit, so that alone is no evidence without the others' clocks.
+    """
+    if not (worker.gpu_limits and worker.gpu_clock):
+        return None
+    held = f"the GPU is held at {worker.gpu_clock} MHz by {' and '.join(worker.gpu_limits)}"
+    if not others:
+        return None if worker.gpu_limits == (POWER_LIMIT,) else held
+    usual = statistics.median_low(others)
+    return (
+        f"{held}, while the others run at {usual} MHz" if usual / worker.gpu_clock - 1 > CLOCK_SHARE * extra else None
+    )
 
 
 def _of_nobody(loss: Loss, per_step: float, facts: WorkerFacts) -> str:
