@@ -219,6 +219,27 @@ def test_recording_stops_at_its_time_limit(worker, monkeypatch, capsys, evaluate
     assert len(hooks) == before
 
 
+def test_time_limit_stops_a_compiled_evaluation_without_compiling_again(worker):
+    class Block(torch.nn.Sequential):
+        def forward(self, inputs):
+            return self[0](inputs).relu()
+
+    graphs = []
+    block = Block(torch.nn.Linear(2, 2))
+    block.compile(backend=lambda graph, _: graphs.append(graph) or graph.forward, fullgraph=True)
+    evaluate = torch.no_grad()(block.__call__)
+    block(torch.ones(2))
+    evaluate(torch.ones(2))
+    worker.profiler.answer(f"{OTHER}&steps=5")
+    worker.step()
+    worker.profiler._mark_overdue()
+    block(torch.ones(2))
+    assert is_recording()
+    evaluate(torch.ones(2))
+    assert not is_recording()
+    assert len(graphs) == 2
+
+
 def test_worker_rests_for_ten_times_its_export(worker, monkeypatch, capsys):
     def slow_export(profiler):
         worker.now += 2

@@ -18,6 +18,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from paceline._torch import profiler as torch_profiler
+from paceline._torch.module_hooks import never_compiled
 from paceline.telemetry.http_pages import REST_FACTOR
 from paceline_core import profiling
 from paceline_core.errors import UsageError
@@ -145,10 +146,12 @@ class StepProfiler:
         """Have the training thread stop recording even if it makes no step, because events use more and more memory."""
         with self._lock:
             if self._recording is not None and self._recording.overdue_hook is None:
-                self._recording.overdue_hook = register_module_forward_pre_hook(self._stop_in_evaluation)
+                self._recording.overdue_hook = register_module_forward_pre_hook(
+                    never_compiled(self._stop_in_evaluation)
+                )
 
     def _stop_in_evaluation(self, *_: Any) -> None:
-        if torch.compiler.is_compiling() or torch.is_grad_enabled():
+        if torch.is_grad_enabled():
             return
         recording = self._recording
         if recording is not None and recording.thread == threading.get_ident():
