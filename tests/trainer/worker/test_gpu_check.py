@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paceline.worker.gpu_driver import MOUNTED_LIBRARIES, Driver, likely_cause
+from paceline.worker.gpu_driver import MOUNTED_LIBRARIES, Driver, explain_symmetric_memory, likely_cause
 from tests.support import simulated_device
 from tests.support.runs import Run, command, environment, manifest, write
 
@@ -111,3 +111,13 @@ def test_simulated_device_reports_only_a_cpu_model_as_unused(
     assert code == 0, output
     assert ("move the model to the GPU" in output) == (unused is not None)
     assert json.loads((tmp_path / "run/status.json").read_text())["gpu_unused"] == unused
+
+
+def test_symmetric_memory_error_recommends_the_layout_of_torchrun() -> None:
+    prefix = "CUDASymmetricMemoryAllocator::rendezvous: "
+    error = RuntimeError(f"{prefix}detected allocations from overlapping devices from different ranks.")
+    explained = explain_symmetric_memory(error)
+    assert explained is not None
+    assert "torchrun --nproc-per-node=N" in str(explained)
+    assert explained.__cause__ is error
+    assert explain_symmetric_memory(RuntimeError(f"{prefix}out of memory")) is None

@@ -56,6 +56,19 @@ def explain_shared_gpu(error: BaseException) -> UsageError | None:
     return explained
 
 
+def explain_symmetric_memory(error: BaseException) -> UsageError | None:
+    """Return the error to report if symmetric memory has refused workers with one device index, and otherwise None."""
+    if "detected allocations from overlapping devices" not in str(error):
+        return None
+    explained = UsageError(
+        "symmetric memory, which asynchronous tensor parallelism uses, needs a different device index on each worker, "
+        "but by default each sees only its own GPU, as device 0; give each worker a whole GPU, start the pod's command "
+        "with `torchrun --nproc-per-node=N`, and select the GPU that LOCAL_RANK names"
+    )
+    explained.__cause__ = error
+    return explained
+
+
 def likely_cause(driver: Driver, environment: Mapping[str, str], resource: str = "nvidia.com/gpu") -> str:
     """Return why PyTorch sees no GPU of this Kubernetes resource, and what to do about it."""
     if not resource.startswith("nvidia.com/"):
