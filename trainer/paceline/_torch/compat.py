@@ -1,7 +1,11 @@
 """Look up torch's private APIs on first use, so that a renamed one breaks only the feature that needs it."""
 
 import logging
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
+from operator import attrgetter
 from pkgutil import resolve_name
 from typing import Any
 
@@ -9,6 +13,8 @@ import torch
 
 from paceline_core.errors import UsageError
 
+# For each library, a release that has all the private names that Paceline needs.
+KNOWN_GOOD = {"torch": "2.16", "transformers": "5.27", "lightning": "2.6.6"}
 log = logging.getLogger("paceline")
 
 
@@ -39,8 +45,38 @@ def required(name: str, feature: str) -> Any:
     """Return the named object, or raise UsageError if `feature` would give wrong results without it."""
     found = find(name)
     if found is None:
-        raise UsageError(f"{_missing(name)}, which {feature} needs; install a version of torch that Paceline supports")
+        raise UsageError(unsupported(name.replace(":", "."), feature))
     return found
+
+
+@contextmanager
+def required_layout(name: str, feature: str) -> Iterator[None]:
+    """Raise UsageError if the torch object that this context uses has other attributes or arguments than expected."""
+    try:
+        yield
+    except (AttributeError, TypeError) as error:
+        raise UsageError(unsupported(f"compatible {name} ({error})", feature)) from error
+
+
+def first_missing(owner: object, paths: Iterable[str]) -> str | None:
+    """Return the first of these dotted attribute paths that an object lacks, or None."""
+    for path in paths:
+        try:
+            attrgetter(path)(owner)
+        except AttributeError:
+            return path
+    return None
+
+
+def unsupported(name: str, feature: str, library: str = "torch", version: str = torch.__version__) -> str:
+    """Return the message that a library lacks something, with the cure for a version that is too old or too new."""
+    good = KNOWN_GOOD[library]
+    upgrade = "" if _numbers(version) < _numbers(good) else "upgrade Paceline, or "
+    return f"{library} {version} has no {name}, which {feature} needs; {upgrade}install {library} {good}"
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def _missing(name: str) -> str:

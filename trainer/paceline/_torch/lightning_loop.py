@@ -1,7 +1,49 @@
 """The private parts of Lightning's Trainer that PacelineStrategy needs. This module does not import Lightning."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
+
+from paceline._torch import compat
+from paceline.terminal import script_warnings
+from paceline_core.errors import UsageError
+
+# Attributes of the Trainer, once its fit loop has started.
+FOR_TRAINING = ("_signal_connector.teardown", "fit_loop.epoch_loop._results")
+OPTIONAL = {
+    "fit_loop.epoch_loop._broadcast_sigterm_tensor": "fetching and timing batches without waiting for other workers",
+    "lightning_module._current_fx_name": "saving and restoring the state of hooks",
+}
+FOR_RESUME = (
+    "fit_loop._combined_loader.flattened",
+    "fit_loop._data_fetcher.fetched",
+    "fit_loop._should_reload_train_dl",
+    "fit_loop.epoch_loop._results.reset",
+    "fit_loop.epoch_loop.batch_progress.current.completed",
+    "fit_loop.epoch_loop.on_load_checkpoint",
+    "fit_loop.load_state_dict",
+    "fit_loop.on_iteration_done",
+    "fit_loop.reset",
+)
+FOR_RELOAD = ("fit_loop._last_train_dl_reload_epoch", "fit_loop.epoch_progress.current", "fit_loop.setup_data")
+OF_PRUNING = ("_use_lottery_ticket_hypothesis", "_parameters_to_prune", "_resample_parameters")
+
+
+def check_trainer(trainer: Any, version: str) -> None:
+    """Raise UsageError if this Lightning lacks a name that every training needs, and warn about optional ones."""
+    if name := compat.first_missing(trainer, FOR_TRAINING):
+        raise UsageError(compat.unsupported(f"Trainer.{name}", "PacelineStrategy", "lightning", version))
+    for name, feature in OPTIONAL.items():
+        if compat.first_missing(trainer, [name]):
+            script_warnings.warn("%s", compat.unsupported(f"Trainer.{name}", feature, "lightning", version))
+
+
+def resume_problem(trainer: Any, prunings: Iterable[Any], version: str) -> str | None:
+    """Return why a Trainer with these ModelPruning callbacks could not be resumed, or None."""
+    reloads = FOR_RELOAD if trainer.reload_dataloaders_every_n_epochs else ()
+    for owner, names in [(trainer, (*reloads, *FOR_RESUME)), *((each, OF_PRUNING) for each in prunings)]:
+        if name := compat.first_missing(owner, names):
+            return compat.unsupported(f"{type(owner).__name__}.{name}", "resuming", "lightning", version)
+    return None
 
 
 def restore_signal_handlers(trainer: Any) -> None:

@@ -93,17 +93,19 @@ def gloo_group(store: Any, rank: int, size: int, host: str, connect_timeout: tim
     feature = "local steps with several processes per replica"
     options = compat.required(f"{C10D}:ProcessGroupGloo._Options", feature)()
     gloo: Any = dist.distributed_c10d.ProcessGroupGloo
-    options._devices = [gloo.create_device(hostname=host)]
-    options._timeout = first_timeout(connect_timeout, timeout)
-    group = gloo(store, rank, size, options)
-    group._set_default_timeout(timeout)
+    with compat.required_layout("ProcessGroupGloo", feature):
+        options._devices = [gloo.create_device(hostname=host)]
+        options._timeout = first_timeout(connect_timeout, timeout)
+        group = gloo(store, rank, size, options)
+        group._set_default_timeout(timeout)
     return group
 
 
 def unregistered_group(store: Any, rank: int, size: int, connect_timeout: timedelta, timeout: timedelta) -> Any:
     """Create a gloo group that does not depend on torch's default group."""
     group: Any = dist.distributed_c10d.ProcessGroupGloo(store, rank, size, first_timeout(connect_timeout, timeout))
-    group._set_default_timeout(timeout)
+    with compat.required_layout("ProcessGroupGloo", "all-reduce"):
+        group._set_default_timeout(timeout)
     return group
 
 
@@ -113,7 +115,8 @@ def accelerator_group(backend: str, store: Any, rank: int, size: int, timeout: t
         built_in = getattr(dist, f"ProcessGroup{backend.upper()}", None)
         if built_in is not None:
             options = built_in.Options()
-            options._timeout = timeout
+            with compat.required_layout("process group options", f"the backend {backend}"):
+                options._timeout = timeout
             # This implementation ignores the current device, and by default takes the GPU with the rank's index.
             binding = {"device_id": device} if built_in is compat.find(NCCL2) else {}
             return built_in(store, rank, size, options, **binding)

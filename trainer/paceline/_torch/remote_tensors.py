@@ -8,12 +8,33 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
-from torch._compile import _disable_dynamo
 from torch.nn import functional
-from torch.utils._python_dispatch import return_and_correct_aliasing
-from torch.utils._pytree import tree_map_only
 
+from paceline._torch import compat
 from paceline_core.errors import UsageError
+
+DISABLE_DYNAMO = "torch._compile:_disable_dynamo"
+CORRECT_ALIASING = "torch.utils._python_dispatch:return_and_correct_aliasing"
+TREE_MAP_ONLY = "torch.utils._pytree:tree_map_only"
+NO_TORCH_FUNCTION = "torch._C:_disabled_torch_function_impl"
+APIS = (
+    DISABLE_DYNAMO,
+    CORRECT_ALIASING,
+    TREE_MAP_ONLY,
+    NO_TORCH_FUNCTION,
+    "torch._C:DisableTorchFunctionSubclass",
+    "torch:ops.aten.add.Tensor._schema",
+    "torch:Tensor._make_wrapper_subclass",
+    "torch:Tensor._base",
+    "torch:Tensor._backward_hooks",
+    "torch:Tensor._post_accumulate_grad_hooks",
+    "torch:Tensor._indices",
+    "torch:Tensor._values",
+)
+# Every worker imports this module, so these may be missing. No tensor of its classes exists before `check_torch`.
+_disable_dynamo: Callable[[Callable[..., Any]], Callable[..., Any]] = compat.find(DISABLE_DYNAMO) or (lambda same: same)
+return_and_correct_aliasing = compat.find(CORRECT_ALIASING)
+tree_map_only = compat.find(TREE_MAP_ONLY)
 
 # A table's gradient bypasses autograd's accumulation, so these would not see it.
 NEED_AUTOGRAD = (torch.autograd.grad, torch.Tensor.register_hook, torch.Tensor.register_post_accumulate_grad_hook)
@@ -96,7 +117,7 @@ class RemoteWeight(torch.Tensor):
 
     @classmethod
     @_disable_dynamo
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if torch.Tag.inplace_view in func.tags and type(args[0]) is cls:
             args[0].table.refuse_replacement()
@@ -190,7 +211,7 @@ class PendingTensor(torch.Tensor):
     """A tensor whose values `resolve` returns. It is called by every operator that uses the tensor."""
 
     resolve: Callable[[], torch.Tensor]
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    __torch_function__ = compat.find(NO_TORCH_FUNCTION)
 
     @staticmethod
     def __new__(
@@ -206,7 +227,7 @@ class PendingTensor(torch.Tensor):
 
     @classmethod
     @_disable_dynamo
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         result = func(*map(_resolved, args), **{name: _resolved(value) for name, value in kwargs.items()})
         if torch.Tag.inplace_view in func.tags:  # For example squeeze_(), which must change this tensor's shape too.
@@ -250,6 +271,12 @@ class PendingTensor(torch.Tensor):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
         return copy.deepcopy(self.resolve(), memo)
+
+
+def check_torch() -> None:
+    """Raise UsageError if this torch lacks a private name that tables need."""
+    for name in APIS:
+        compat.required(name, "a table on the servers (sparse=True)")
 
 
 def is_remote(tensor: torch.Tensor) -> bool:

@@ -87,8 +87,10 @@ def fsdp_meshes(model: torch.nn.Module) -> Iterator[Any]:
     """Yield the meshes over which FSDP2 averages the model's gradients. Raises UsageError if torch hides them."""
     for module in fsdp_modules(model):
         state = compat.required("torch.distributed.fsdp:FSDPModule._get_fsdp_state", FEATURE)(module)
-        groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-        yield from (group.mesh_info.mesh for group in groups if group is not None)
+        with compat.required_layout("FSDPState", FEATURE):
+            groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+            meshes = [group.mesh_info.mesh for group in groups if group is not None]
+        yield from meshes
 
 
 def collective_count(mesh: Any) -> int:

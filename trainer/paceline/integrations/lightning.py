@@ -135,6 +135,7 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
         if not self.is_distributed:
             return
         trainer = self.lightning_module.trainer
+        lightning_loop.check_trainer(trainer, pl.__version__)
         lightning_loop.restore_signal_handlers(trainer)
         for optimizer in self.optimizers:
             if type(optimizer).__module__.startswith("torch.optim.") and not isinstance(optimizer, torch.optim.LBFGS):

@@ -8,9 +8,11 @@ from paceline._torch.lightning_totals import EpochTotals
 from paceline.checkpoint.random_states import random_states, set_random_states
 from paceline.integrations import environment
 from paceline.integrations.lightning_objects import LightningObjects
-from paceline.integrations.lightning_packages import pl
+from paceline.integrations.lightning_packages import is_a, pl
 from paceline.integrations.model_changes import ModelChanges
+from paceline.terminal import script_warnings
 from paceline.worker.framework_loop import FrameworkLoop
+from paceline_core.errors import UsageError
 
 NAME = "paceline.integrations.lightning.PacelineStrategy"
 
@@ -37,6 +39,11 @@ class LightningProgress(pl.Callback):  # type: ignore[misc]
         is_known = 0 < estimate < float("inf") and trainer.lightning_module.automatic_optimization
         total_steps = estimate - trainer.global_step if is_known else None
         saved = self.loop.start(trainer.lightning_module, trainer.optimizers, total_steps)
+        prunings = [each for each in trainer.callbacks if is_a(each, "ModelPruning")]
+        if problem := lightning_loop.resume_problem(trainer, prunings, pl.__version__):
+            if saved is not None:
+                raise UsageError(problem)
+            script_warnings.warn("%s", problem)  # A run that is never interrupted trains correctly.
         if saved is not None:
             self._restore(saved)
 

@@ -11,18 +11,17 @@ import torch
 import transformers
 
 from paceline import local_rank
+from paceline._torch import trainer_loop
 from paceline._torch.sharding import reshard
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP, connect_for_mesh
 from paceline.integrations.trainer_progress import TrainerProgress
+from paceline.terminal import script_warnings
 from paceline.worker.framework_loop import StepLoss
-from paceline_core.errors import UsageError
 
 __all__ = ["Seq2SeqTrainer", "Trainer"]
 
 NAME = "paceline.integrations.transformers.Trainer"
-# The methods of transformers.Trainer that divide its loop. Older releases have one long method instead.
-LOOP_METHODS = ("_init_training_state", "_prepare_for_training", "_run_epoch", "_finalize_training")
 EVALUATION_METRIC = re.compile(r"eval_.*(?<!_per_second)(?<!time)")
 log = logging.getLogger("paceline")
 
@@ -56,8 +55,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         super().create_accelerator_and_postprocess()
         if not environment.is_worker():
             return
-        if not all(hasattr(transformers.Trainer, method) for method in LOOP_METHODS):
-            raise UsageError(f"{NAME} does not support transformers {transformers.__version__}; install 5.27 or later")
+        trainer_loop.check_methods(transformers.Trainer, transformers.__version__)
         self.accelerator.__class__ = AcceleratorWithoutDDP  # Trainer offers no way to choose the class.
         self.accelerator.check_setup()
         spec = environment.training().launch.spec
@@ -90,15 +88,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             environment.training().report(metrics)
         super().log(logs, *arguments, **keywords)
 
-    def _move_model_to_device(self, model: torch.nn.Module, device: torch.device) -> None:
+    def _move_model_to_device(self, model: torch.nn.Module, *arguments: Any, **keywords: Any) -> None:
         if environment.is_worker():
             environment.check_movable(model)
-        super()._move_model_to_device(model, device)
+        super()._move_model_to_device(model, *arguments, **keywords)
 
-    def _init_training_state(
-        self, max_steps: int, steps_per_epoch: int, epochs: int, resume_from_checkpoint: str | None, trial: Any
-    ) -> Any:
-        position = super()._init_training_state(max_steps, steps_per_epoch, epochs, resume_from_checkpoint, trial)
+    def _init_training_state(self, *arguments: Any, **keywords: Any) -> Any:
+        position = super()._init_training_state(*arguments, **keywords)
         if not environment.is_worker():
             return position
         if self.is_fsdp_enabled:  # Trainer would shard the model only after it has chosen where to resume.
@@ -110,12 +106,15 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._step_loss = StepLoss(environment.training(), self.optimizer)
         return self._progress.restore_position() if self._progress.saved else position
 
-    def _prepare_for_training(self, max_steps: int, loader: Any, resume_from_checkpoint: str | None) -> Any:
+    def _prepare_for_training(
+        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None, *more: Any, **keywords: Any
+    ) -> Any:
         if self._progress is None:
-            return super()._prepare_for_training(max_steps, loader, resume_from_checkpoint)
+            return super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint, *more, **keywords)
         resumes = self._progress.saved is not None  # Paceline's checkpoint takes precedence.
         parameters = [list(group["params"]) for group in self.optimizer.param_groups]
-        prepared = super()._prepare_for_training(max_steps, loader, None if resumes else resume_from_checkpoint)
+        folder = None if resumes else resume_from_checkpoint
+        prepared = super()._prepare_for_training(max_steps, train_dataloader, folder, *more, **keywords)
         if self.is_fsdp_enabled:  # Accelerate finds the parameters again by address, which all empty shards share.
             for group, own in zip(self.optimizer.param_groups, parameters, strict=True):
                 group["params"] = own
@@ -129,6 +128,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             super()._run_epoch(**keywords)
             return
         is_first = keywords["epoch"] == keywords["epochs_trained"]
+        if is_first and (problem := trainer_loop.resume_problem(self, transformers.Trainer, transformers.__version__)):
+            script_warnings.warn("%s", problem)
         if is_first and progress.saved is not None:
             # Trainer skips batches only if it has a folder to resume from. It finds no random state in this one.
             keywords["resume_from_checkpoint"] = os.devnull
@@ -145,12 +146,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.control.should_training_stop |= environment.training().is_over()
         super()._maybe_log_save_evaluate(*arguments, **keywords)
 
-    def _finalize_training(self, trial: Any, num_train_samples: int, start_time: float) -> Any:
+    def _finalize_training(
+        self, trial: Any, num_train_samples: int, start_time: float, *more: Any, **keywords: Any
+    ) -> Any:
         if self._progress is not None:
             self._restore_totals()  # The run may have resumed after its last epoch.
             self._progress.loop.end()
             start_time -= self._earlier_seconds()  # The speeds are those of all the steps that the loss covers.
-        return super()._finalize_training(trial, num_train_samples, start_time)
+        return super()._finalize_training(trial, num_train_samples, start_time, *more, **keywords)
 
     def _totals(self) -> dict[str, Any]:
         """Return the loss since the last log entry with that entry's step, and the loss and time since the start."""

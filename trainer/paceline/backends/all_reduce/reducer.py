@@ -17,13 +17,15 @@ from typing import Any, Protocol
 
 import torch
 
-from paceline._torch import autograd
+from paceline._torch import autograd, compat
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy, DenseBucket
 from paceline.backends.all_reduce.reduction_bucket import ReductionBucket, SparseBucket
 from paceline.backends.all_reduce.streamed_buckets import InPlaceBucket
 from paceline.backends.all_reduce.view_bucket import ViewBucket
 from paceline.control.own_process import OwnProcess
 from paceline_core.errors import PeerLost, UsageError
+
+AUTOGRAD_APIS = (autograd.QUEUE_CALLBACK, autograd.CURRENT_NODE, autograd.WILL_EXECUTE)
 
 OTHER_SETTINGS = (
     "since a worker was replaced, the workers have different learning rates or other optimizer or GradScaler "
@@ -61,6 +63,8 @@ class Reducer:
         policy: BucketPolicy,
         overlap: bool,
     ) -> None:
+        for name in AUTOGRAD_APIS:
+            compat.required(name, autograd.FEATURE)
         self._parameters: list[torch.Tensor] = []
         self._names: list[str] = []
         self._sparse = sparse

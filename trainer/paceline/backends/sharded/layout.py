@@ -69,8 +69,9 @@ class Layout:
             return Chunk((0,) * tensor.dim(), tuple(tensor.shape), is_owner=chosen == self._rank)
         layout = sharding.layout_of(tensor)
         if layout not in self._chunks:
-            (item,) = self._save_plan({"": tensor}, False).items
-            self._chunks[layout] = item.tensor_data.chunk
+            with compat.required_layout("checkpoint planner", sharding.FEATURE):
+                (item,) = self._save_plan({"": tensor}, False).items
+                self._chunks[layout] = item.tensor_data.chunk
             self._ranks[layout.mesh] = layout.mesh.mesh
         planned = self._chunks[layout]
         return Chunk(tuple(planned.offsets), tuple(planned.sizes), self._is_in_copy_of(layout, chosen))

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import torch
 
-from paceline._torch.remote_tensors import has_hooks, is_remote
+from paceline._torch.remote_tensors import check_torch, has_hooks, is_remote
 from paceline._torch.tensors import uncompiled
 from paceline.backends.parameter_server.client.table import NO_AUTOGRAD, check_options
 from paceline.backends.parameter_server.client.table_group import LOADED_STATE
@@ -30,6 +30,7 @@ def find_tables(model: torch.nn.Module, optimizer: torch.optim.Optimizer, spec: 
     tables = {}
     for name, module in embeddings.sparse_embeddings(model).items():
         if module.weight.requires_grad or module.weight in trained or is_remote(module.weight):
+            check_torch()
             check_options(name, vars(module))
             if has_hooks(module.weight):
                 raise UsageError(NO_AUTOGRAD.format(name=name))
