@@ -12,7 +12,10 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from paceline import doctor
+
 MAX_CHARACTERS = 100_000  # Hostile manifests are huge.
+DOCTOR_TRIALS = os.path.join(os.path.dirname(doctor.__file__), "torch_trials.py")  # No argument names this script.
 
 
 @dataclass(frozen=True)
@@ -60,7 +63,7 @@ def count_needed(
 def _source(arguments: Sequence[str], cwd: str) -> str:
     """Return the text of the command's manifests and scripts, and of the local files that they name or import."""
     texts: dict[str, str] = {}
-    words = list(arguments)
+    words = [*arguments, *([DOCTOR_TRIALS] if "doctor" in arguments else [])]
     while words:
         path = os.path.join(cwd, words.pop())
         if path not in texts and path.endswith((".py", ".yaml")) and os.path.isfile(path) and os.access(path, os.R_OK):
