@@ -44,6 +44,7 @@ def test_every_page_with_commands_has_a_test() -> None:
     here = {"README", "tutorial", "stragglers", "monitoring"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     examples.add("gpus")  # In tests/trainer/doctor.
+    examples.add("observe")  # In tests/trainer/observe.
     on_cluster = {
         "kubernetes",
         "operations",

@@ -39,6 +39,7 @@ CLIENT_COMMANDS = [
     ("paceline explain ../stored", 0, "Asynchronous"),
     ("paceline trace ../stored -o trace.json", 0, "trace.json"),
     ("paceline checkpoint verify ../stored", 0, "verified"),
+    ("paceline observe -- python --version", 0, "Python"),
     ("paceline list", 2, "kubectl"),
     ("paceline logs digits", 2, "kubectl"),
     ("paceline stacks digits", 2, "kubectl"),
@@ -112,8 +113,10 @@ def test_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path) ->
 @pytest.mark.sweep
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("source", ["folder", "wheel", "git"])
-def test_readme_install_trains_the_digits_example(built: Path, tmp_path: Path, source: str) -> None:
-    install, train = re.findall(r"^pip install '(.*?)'.*\n(paceline run .*)", README, re.MULTILINE)[0]
+def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp_path: Path, source: str) -> None:
+    install, observe, train = re.findall(
+        r"^pip install '(.*?)'.*\n(paceline observe .*)\n(paceline run .*)", README, re.MULTILINE
+    )[0]
     requirement = {
         "folder": install.replace("/path/to/paceline", str(ROOT)),
         "wheel": install.replace("/path/to/paceline", str(next(built.glob("*.whl")))),
@@ -128,6 +131,11 @@ def test_readme_install_trains_the_digits_example(built: Path, tmp_path: Path, s
     run(tmp_path / "new/bin/paceline", *train.split()[1:], cwd=tmp_path)
     (result,) = tmp_path.glob("runs/*/result.json")
     assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.95
+    shutil.rmtree(tmp_path / "runs")
+    (tmp_path / "train.py").write_text("from paceline.examples import fsdp\nfsdp.main()\n")
+    run("env", f"PATH={tmp_path}/new/bin", "GLOO_SOCKET_IFNAME=lo", *observe.split(), cwd=tmp_path)
+    (result,) = tmp_path.glob("runs/*/result.json")
+    assert json.loads(result.read_text())["version"] == 200
     shutil.rmtree(tmp_path / "new")  # It takes 6 GB if uv had to copy.
 
 

@@ -22,9 +22,10 @@ spec:
   labelLimit: {{ int64 .labelLimit }}
   podMetricsEndpoints:
     # Each process of a pod has its own port (metrics, metrics-1, ...), and `port` can name only one of them.
+    # Kubeflow names the container of an observed job pytorch or node.
     - relabelings:
         - sourceLabels: [__meta_kubernetes_pod_container_name, __meta_kubernetes_pod_container_port_name]
-          regex: (trainer|server);metrics(-[0-9]+)?
+          regex: (trainer|server|pytorch|node);metrics(-[0-9]+)?
           action: keep
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}
         - {targetLabel: job, replacement: paceline-training}

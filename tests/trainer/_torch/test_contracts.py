@@ -48,6 +48,8 @@ def an_optimizer(kind=torch.optim.SGD):
         autograd.QUEUE_CALLBACK,
         autograd.CURRENT_NODE,
         autograd.WILL_EXECUTE,
+        autograd.GRAPH_TASK,
+        module_hooks.SCRIPT_MODULE,
         *process_groups.REBUILD_APIS,
         *module_hooks.SKIP_FRAME_APIS,
         profiler.IS_ENABLED,

@@ -54,6 +54,7 @@ def test_machine_without_a_shared_folder_reports_on_its_own_ranks(tmp_path, caps
     write_ranks(tmp_path, FIRST, [70, 71], 1000, slow=71)
     assert named(analysis(tmp_path).finish(0)) == [([71], 7, 0.4)]
     assert "no measurements of workers 0-69,72-999, so this covers 2 of 1000 ranks" in top(tmp_path, capsys)["message"]
+    assert [view["worker"] for view in json.loads(next(tmp_path.rglob("code.json")).read_text())["views"]] == [71, None]
 
 
 def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys):

@@ -43,5 +43,5 @@ def fail_safe(measured: str) -> Callable[[Callable[P, T]], Callable[P, T | None]
 
 def _is_from_signal_handler(error: Exception) -> bool:
     handlers = [getattr(each, "func", each) for each in map(signal.getsignal, signal.Signals) if callable(each)]
-    codes = {getattr(function, "__code__", None) for each in handlers for function in (each, each.__call__)}
+    codes = {getattr(function, "__code__", None) for each in handlers for function in (each, type(each).__call__)}
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))

@@ -116,7 +116,7 @@ def _hide_from_torchscript() -> None:
                 attributes.update({name: copy.copy(table) for name, table in tables.items()})
             return original(module, *arguments, **keywords)
 
-    torch.jit._recursive.create_script_module = create_script_module
+    torch.jit._recursive.create_script_module = create_script_module  # type: ignore[assignment]
 
 
 def _redirect_handles(old: OrderedDict[int, Hook], new: Hooks) -> None:

@@ -114,7 +114,7 @@ class Attempt:
         files = self._files(job, is_finished=True)
         status = files[STATUS]
         same = ("training", "topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
-        result = {name: status[name] for name in same} | {
+        result: dict[str, Any] = {name: status[name] for name in same} | {
             "result": outcome,
             "exit_code": exit_code,
             "observed_attempt": self.number,

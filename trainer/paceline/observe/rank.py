@@ -123,7 +123,7 @@ class ObservedRank:
         steps, _ = self._reporter.take(everything=True)
         worker, sampled = self._reporter.take_details(is_last)
         _, idle = watch.poll(thread_to_show(training_thread), True, self._optimizer_calls)
-        yield Record(steps[:RECORD_STEPS], worker, sampled, idle, worker and self._software)
+        yield Record(steps[:RECORD_STEPS], worker, sampled, idle, self._software if worker else None)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])
         if is_last:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from paceline_core.diagnosis import samples, settings, wording
 from paceline_core.diagnosis.baseline import lower_quartile
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location
-from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import COMPUTING, Activity, Lines, Part, select
 from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import PER_WORKER, Losses
@@ -69,7 +69,7 @@ def explain(period: Period) -> list[Finding]:
 def _of_workers(period: Period, cause: Cause, gaps: Mapping[int, float]) -> Iterator[Loss]:
     """Compare slow workers' lines with the others'. Those that run other code are not slow machines."""
     stages = {period.facts[worker].stage for worker in gaps}
-    others = [worker for worker, each in enumerate(period.facts) if worker not in gaps and each.stage in stages]
+    others = [rank for rank in reporting(period.facts) if rank not in gaps and period.facts[rank].stage in stages]
     usual = samples.mean(map(period.lines, samples.spread_over(others)))
 
     def loss(named: Cause, workers: Collection[int], lines: Lines) -> Loss:
@@ -135,7 +135,7 @@ class _SharedLosses:
         self._period = period
         self._losses = period.losses
         self._remaining = remaining
-        ranks = samples.spread_over(range(len(period.facts)))
+        ranks = samples.spread_over(reporting(period.facts))
         self._facts = [period.facts[rank] for rank in ranks]
         self._workers = [lines for lines in map(period.lines, ranks) if lines] or [{}]
         self._mean = samples.mean(self._workers)

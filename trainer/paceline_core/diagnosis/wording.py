@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding
-from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Activity, Line, Lines
 from paceline_core.diagnosis.slowdowns import Slowdown
 from paceline_core.diagnosis.what_if import Losses
@@ -65,7 +65,7 @@ class Loss:
 def finding(loss: Loss, losses: Losses, facts: Sequence[WorkerFacts]) -> Finding:
     """Return the finding for one part of these losses."""
     worst = max(loss.gaps, key=loss.gaps.__getitem__, default=None)
-    own = facts[worst or 0]
+    own = facts[reporting(facts)[0] if worst is None else worst]
     per_step = loss.seconds / losses.steps
     line, seconds = next(iter(samples.by_location(loss.lines)), (None, 0.0))
     if seconds < max(NAMED_SHARE * sum(loss.lines.values()), NAMED_COST * losses.seconds / losses.steps):
@@ -164,6 +164,10 @@ def _advice(loss: Loss, line: Line | None, facts: WorkerFacts) -> str:
             return _for_loader(loss.lines, facts)
         case Cause.GARBAGE_COLLECTION if line is not None and line.call == "gc.collect":
             return "Remove this call of gc.collect(), or make it rarely and in the same step on all workers."
+        case Cause.GARBAGE_COLLECTION if facts.is_observed:
+            return "Call gc.disable(), and gc.collect() in the same step on all workers, such as every hundredth."
+        case Cause.UNKNOWN if facts.is_observed:
+            return "Record a few steps with torch.profiler, and compare the slow ones with the others."
         case Cause.GARBAGE_COLLECTION if script.collects_together:
             return "Raise workers.collectGarbageEverySteps, or keep fewer Python objects."
         case Cause.GARBAGE_COLLECTION:

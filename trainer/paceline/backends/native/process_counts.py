@@ -43,7 +43,7 @@ def store_of_helper(launch: Launch, port: str) -> Any:
     if parent is None or os.environ.get(JOINED) != str(parent.pid):
         return None
     _stores.append(RendezvousStore(launch, os.getpid() << 32))  # The numbers of its requests are not the worker's.
-    return dist.PrefixStore(f"port-{port}", _stores[-1])
+    return dist.PrefixStore(f"port-{port}", _stores[-1])  # type: ignore[attr-defined]
 
 
 def miscount(launch: Launch, rank: int | None, world_size: int | None) -> str | None:
