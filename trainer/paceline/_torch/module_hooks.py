@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import warnings
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable
@@ -52,6 +53,8 @@ class FirstTrainedModule:
 
     def __init__(self) -> None:
         self._found: torch.nn.Module | None = None
+        # This hook is gone before a compiled module runs, so torch's warning would only mislead.
+        warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
         self._handle = torch.nn.modules.module.register_module_forward_pre_hook(never_compiled(self._called))
 
     def take(self) -> torch.nn.Module | None:

@@ -62,6 +62,8 @@ class Attempt:
 
     def read(self, now: float, is_ending: bool = False) -> bool:
         """Read some of the new records, and return True if there are more. Raises OSError."""
+        if self._waits_until is None and self.job is None and self._settings.metrics_port is None:
+            return False  # This spares the shared file system.
         oldest, others = rank_logs.list_logs(self._folder)
         logs = self._choose(oldest)
         leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
