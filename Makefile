@@ -23,8 +23,9 @@ unexport PYTHONDONTWRITEBYTECODE
 SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 \
 	PACELINE_KILL_STEPS=26 PACELINE_KILLS=30,200 PACELINE_PUNISH=50 PACELINE_STORM_SECONDS=300 \
 	PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PYTEST_ADDOPTS=--timeout=7200
+SWEEP = export PACELINE_SEED=$${PACELINE_SEED:-$$(date +%s)} $(SWEEP_SIZES); echo "PACELINE_SEED=$$PACELINE_SEED"
 
-.PHONY: screenshots screenshots-pages screenshots-dashboards site help run test test-cluster unit-tests check lint sweep test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
+.PHONY: screenshots screenshots-pages screenshots-dashboards site help run test test-cluster unit-tests check lint sweep sweep-local sweep-cluster test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
@@ -80,13 +81,18 @@ lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/sphinx-build -q -W --keep-going -b dummy -d build/links docs build/links
 	@$(BIN)/python -m paceline_operator.definition.crd --check
 
-sweep: $(READY) ## all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
-	@export PACELINE_SEED=$${PACELINE_SEED:-$$(date +%s)} $(SWEEP_SIZES); echo "PACELINE_SEED=$$PACELINE_SEED"; failed=0; \
-		$(BIN)/pytest -m "(sweep or scalable) and not cluster and not exclusive" $(PARALLEL) || failed=1; \
-		$(BIN)/pytest -m "(sweep or scalable) and not cluster and exclusive" || failed=1; \
-		tests/cluster/run sweep || failed=1; \
-		env -u PACELINE_SEED $(foreach size,$(SWEEP_SIZES),-u $(firstword $(subst =, ,$(size)))) $(MAKE) test-lowest || failed=1; \
+sweep: ## all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
+	@$(MAKE) --no-print-directory --keep-going --jobs 1 sweep-local sweep-cluster test-lowest
+
+# Exit code 5 means that the part has no exclusive test.
+sweep-local: $(READY) ## the sweep without a cluster; PART="tests/core ..." selects folders
+	@$(SWEEP); failed=0; \
+		$(BIN)/pytest -m "(sweep or scalable) and not cluster and not exclusive" $(PARALLEL) $(PART) || failed=1; \
+		$(BIN)/pytest -m "(sweep or scalable) and not cluster and exclusive" $(PART) || [ $$? = 5 ] || failed=1; \
 		exit $$failed
+
+sweep-cluster: $(READY) ## the sweep's tests with a real cluster (needs root)
+	@$(SWEEP); tests/cluster/run sweep
 
 test-lowest: ## `make test` on the lowest supported PyTorch, in an environment of its own
 	@mkdir -p build

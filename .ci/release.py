@@ -48,7 +48,9 @@ def main() -> int:
             file.write_text(text.replace(current[1], version))
     changelog = ROOT / "CHANGELOG.md"
     heading = f"## Unreleased\n\n## {version}, {datetime.now(UTC):%Y-%m-%d}\n"
-    changelog.write_text(changelog.read_text().replace("## Unreleased\n", heading, 1))
+    changelog.write_text(
+        re.sub(rf"## Unreleased\n(\n## {re.escape(version)}\n)?", heading, changelog.read_text(), count=1)
+    )
     for command in GENERATED:
         _python(*command)
     dist = ROOT / "dist"
