@@ -1,4 +1,4 @@
-"""A baseline: a plain synchronous parameter server on torch.distributed.rpc, with its default transports."""
+"""A baseline: a plain synchronous parameter server on torch.distributed.rpc, with its default transports or only TCP."""
 
 import sys
 import threading
@@ -43,7 +43,8 @@ def _exchange(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _join(rank: int, settings: dict[str, Any]) -> None:
-    options = rpc.TensorPipeRpcBackendOptions(init_method=f"file://{settings['folder']}/store", rpc_timeout=300)
+    tcp = {"_transports": ["uv"], "_channels": ["mpt_uv", "basic"]} if settings["only_tcp"] else {}
+    options = rpc.TensorPipeRpcBackendOptions(init_method=f"file://{settings['folder']}/store", rpc_timeout=300, **tcp)
     rpc.init_rpc(f"process-{rank}", rank=rank, world_size=settings["workers"] + 1, rpc_backend_options=options)
 
 

@@ -36,6 +36,8 @@ class System:
     tls: bool = False
     recovers: bool = False
     encoding: str = "Float32"
+    on_non_finite: str = "Skip"
+    only_tcp: bool = False  # For RPC, which otherwise uses shared memory.
     source: str | None = None  # The `trainer` folder of another checkout, to run instead of this one.
 
 
@@ -203,7 +205,7 @@ def _launches(system: System, workload: Workload, server: str, folder: Path) -> 
         "topology": system.topology,
         "workers": {"replicas": workload.workers, "template": {"spec": {"containers": [container]}}},
         "security": {"transport": "TLS" if system.tls else "Insecure"},
-        "gradients": {"encoding": system.encoding},
+        "gradients": {"encoding": system.encoding, "onNonFinite": system.on_non_finite},
         "checkpoint": {"everySeconds": 3600} if system.recovers else None,
     }
     spec = TrainingSpec.model_validate(fields)

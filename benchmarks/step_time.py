@@ -20,6 +20,8 @@ OURS = {
 OTHERS = {
     "torchft": System("torchft"),  # benchmarks/peers.py says how to install it.
     "RPC": System("rpc"),
+    "RPC-TCP": System("rpc", only_tcp=True),
+    "unchecked": System("paceline", tls=True, on_non_finite="Report"),
     "sockets": System("bare"),
     "sockets+AES": System("bare", tls=True),
 }
