@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import yaml
 
-from paceline.launcher import ports
+from paceline.launcher.local import ports
 
 READY_SECONDS = 60.0
 

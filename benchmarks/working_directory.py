@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paceline.launcher.working_directory import volume_of
+from paceline.launcher.pod.working_directory import volume_of
 from paceline.manifest.scripts import Script
 from paceline_core import results_policy, validation
 from paceline_core.launch import Launch, Role

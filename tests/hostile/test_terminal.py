@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
-from paceline.launcher.output.display import TextDisplay
+from paceline.launcher.local.display import TextDisplay
 from paceline.reports.sources import local_process
 from paceline.terminal.text import printable, printable_lines
 from tests.support.run_builders import a_result, a_run, a_status, a_worker, serving

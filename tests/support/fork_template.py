@@ -28,7 +28,7 @@ PRELOADED = (
     "numpy.random",
     "rich.table",
     "safetensors.torch",
-    "paceline.launcher.run",
+    "paceline.launcher.local.run",
     "paceline.model.merged_weights",
     "paceline.backends.all_reduce.coordinator",
     "paceline.backends.parameter_server.service",

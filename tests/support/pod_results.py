@@ -7,9 +7,9 @@ from pathlib import Path
 
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.launcher.pod_results import PodResults, StoredResults
+from paceline.launcher.pod.pod_results import PodResults, StoredResults
+from paceline.launcher.pod.working_directory import WorkingDirectory
 from paceline.launcher.result_files import State
-from paceline.launcher.working_directory import WorkingDirectory
 from paceline.manifest.scripts import Script
 from paceline_core import validation
 from paceline_core.launch import RUN_ID, Launch, Role

@@ -28,10 +28,10 @@ from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.part_writer import PartWriter
 from paceline.control.acceptor import Acceptor
 from paceline.control.server_line import ServerLine
-from paceline.launcher.planned_kills import PlannedKills
-from paceline.launcher.replica import Replica, Start
-from paceline.launcher.run_monitor import RunMonitor
-from paceline.launcher.run_processes import Interrupts
+from paceline.launcher.local.planned_kills import PlannedKills
+from paceline.launcher.local.replica import Replica, Start
+from paceline.launcher.local.run_monitor import RunMonitor
+from paceline.launcher.local.run_processes import Interrupts
 from paceline.telemetry import http_pages
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.worker_statistics import new_workers
@@ -99,15 +99,15 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("telemetry/server/strategy_advice.py", "self._estimate"),
     ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
     ("backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
-    ("launcher/run_monitor.py", "self._poll"),
-    ("launcher/replica.py", "self._read"),
+    ("launcher/local/run_monitor.py", "self._poll"),
+    ("launcher/local/replica.py", "self._read"),
     ("client/pod_logs.py", "self._copy"),  # When it ends, the log is opened again.
     ("client/watch.py", "self._read"),  # When it ends, the client polls, as in test_client.py.
-    ("launcher/operator_link.py", "self._serve"),  # in test_restart_in_place.py
-    ("launcher/background_sync.py", "run"),  # in test_working_directory.py
-    ("launcher/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
-    ("launcher/pod_report.py", "self._save_until_exit"),
-    ("launcher/output/background_output.py", "self._forward"),  # in test_output.py
+    ("launcher/pod/operator_link.py", "self._serve"),  # in test_restart_in_place.py
+    ("launcher/pod/background_sync.py", "run"),  # in test_working_directory.py
+    ("launcher/pod/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
+    ("launcher/pod/pod_report.py", "self._save_until_exit"),
+    ("launcher/local/background_output.py", "self._forward"),  # in test_output.py
     ("checkpoint/storage/daemon_threads.py", "answer"),  # in test_object_store.py
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),

@@ -34,9 +34,9 @@ ROOT = Path(paceline.__file__).parents[2]
 FIXED = {
     "trainer/paceline/checkpoint/storage/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
     "trainer/paceline/checkpoint/storage/folder_probe.py": "70 s for NFS to show the probe file",
-    "trainer/paceline/launcher/pod_processes.py": "5 s for a process that somebody stopped to continue",
+    "trainer/paceline/launcher/pod/pod_processes.py": "5 s for a process that somebody stopped to continue",
     "trainer/paceline/files/bounded_reading.py": "a pipe that a user gave: 30 s",
-    "trainer/paceline/launcher/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
+    "trainer/paceline/launcher/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
     "trainer/paceline/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
     "trainer/paceline/client/kubectl.py": "20 s for an answer of kubectl",
     "trainer/paceline_core/limits.py": "the words themselves",

@@ -4,7 +4,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from paceline.launcher.watchdog import members
+from paceline.launcher.local.watchdog import members
 from tests.support.runs import command, environment, manifest, write
 
 SCRIPT = """

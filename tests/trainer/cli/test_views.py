@@ -19,7 +19,7 @@ from paceline import cli
 from paceline.cli import top
 from paceline.client import selection
 from paceline.client.kubectl import Kubectl
-from paceline.launcher.output.display import summary
+from paceline.launcher.local.display import summary
 from paceline.reports import formatting, status_answer, worker_table
 from paceline.reports.sources import local_process
 from paceline.reports.sources.training_source import Snapshot

@@ -16,8 +16,8 @@ from paceline.client.results import Stored, Target
 from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import WaitingPod
-from paceline.launcher import pod_results
-from paceline.launcher.held_files import WAITING
+from paceline.launcher.pod import pod_results
+from paceline.launcher.pod.held_files import WAITING
 from paceline.launcher.result_files import State
 from paceline.model import sharded_weights, weight_files
 from paceline_core import results_policy

@@ -14,7 +14,7 @@ from paceline.checkpoint import weights
 from paceline.cli import report_command
 from paceline.cli.top import Options, top
 from paceline.control.finiteness_record import FinitenessRecord
-from paceline.launcher.output.display import summary
+from paceline.launcher.local.display import summary
 from paceline.model.finite_gradients import PART, all_finite, first_not_finite
 from paceline.model.signature import Signature, TensorInfo
 from paceline_core.errors import NotFinite

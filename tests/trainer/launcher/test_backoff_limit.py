@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from paceline.launcher.preflight import Request
-from paceline.launcher.restarts import RunHistory
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.restarts import RunHistory
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import Run, manifest
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paceline.launcher import supervisor
+from paceline.launcher.pod import supervisor
 
 MULTIPLE = {
     "PACELINE_ROLE": "worker",
@@ -71,7 +71,7 @@ def test_child_of_a_shell_can_save_on_sigterm() -> None:
 @pytest.mark.real_start
 def test_signal_handler_is_installed_before_slow_imports() -> None:
     script = (
-        "import signal, sys; from paceline import entrypoint; sys.modules['paceline.launcher.supervisor'] = None\n"
+        "import signal, sys; from paceline import entrypoint; sys.modules['paceline.launcher.pod.supervisor'] = None\n"
         "try: entrypoint.main()\n"
         "except ImportError: print(signal.getsignal(signal.SIGTERM) is entrypoint.end, 'pydantic' in sys.modules)\n"
         "signal.raise_signal(signal.SIGTERM)"

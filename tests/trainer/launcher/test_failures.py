@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline.launcher import preflight
-from paceline.launcher.replica import Replica, Start
+from paceline.launcher.local import preflight
+from paceline.launcher.local.replica import Replica, Start
 from paceline_core.modes import either
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import Run, command, environment, manifest, write

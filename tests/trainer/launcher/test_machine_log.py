@@ -11,8 +11,8 @@ from typing import Any
 import pynvml
 import pytest
 
-from paceline.launcher import machine_log
-from paceline.launcher.machine_log import MachineLog
+from paceline.launcher.local import machine_log
+from paceline.launcher.local.machine_log import MachineLog
 from paceline.reports import machine
 from tests.support.runs import eventually
 

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from paceline import cli
-from paceline.launcher import preflight
-from paceline.launcher.preflight import Request
+from paceline.launcher.local import preflight
+from paceline.launcher.local.preflight import Request
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import environment, manifest, write
 from tests.support.trainer.runs import script

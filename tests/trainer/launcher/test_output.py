@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from paceline.launcher.output import display
-from paceline.launcher.output.background_output import MAX_BYTES, SLOW, BackgroundOutput
+from paceline.launcher.local import display
+from paceline.launcher.local.background_output import MAX_BYTES, SLOW, BackgroundOutput
 from tests.support.run_builders import a_result, a_run, a_status
 from tests.support.runs import command, environment, manifest, write
 from tests.support.trainer.runs import script
@@ -49,7 +49,7 @@ def test_run_survives_a_broken_stdout(tmp_path: Path, around: str, message: str 
 def test_ctrl_c_ends_the_wait_for_a_blocked_reader() -> None:
     script = (
         "import signal, sys\n"
-        "from paceline.launcher.output.background_output import in_background\n"
+        "from paceline.launcher.local.background_output import in_background\n"
         "with in_background(print):\n"
         "    signal.signal(signal.SIGINT, signal.SIG_IGN); print('x' * 500_000); print('told', file=sys.stderr, flush=True)\n"
         "sys.exit(130)"

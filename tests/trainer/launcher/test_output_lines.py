@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline.launcher.output.output_lines import MAX_LINE_BYTES, PARTIAL_LINE_SECONDS, OutputLines
-from paceline.launcher.replica import Replica, Start
+from paceline.launcher.local.replica import Replica, Start
+from paceline.launcher.output_lines import MAX_LINE_BYTES, PARTIAL_LINE_SECONDS, OutputLines
 from tests.support.runs import eventually
 
 LATER = PARTIAL_LINE_SECONDS + 1
@@ -60,7 +60,7 @@ def test_partial_line_buffer_is_bounded(piece: bytes) -> None:
 
 
 def test_progress_bar_reaches_log_and_display_while_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("output.output_lines", "replica"):
+    for module in ("output_lines", "local.replica"):
         monkeypatch.setattr(f"paceline.launcher.{module}.PARTIAL_LINE_SECONDS", 0.2)
     draws = "import sys, time\nfor i in range(1000): sys.stdout.write(f'\\r{i}%'); sys.stdout.flush(); time.sleep(0.05)"
     shown: list[str] = []

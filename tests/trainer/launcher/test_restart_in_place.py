@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from paceline.launcher import leftovers, operator_link
+from paceline.launcher.pod import leftovers, operator_link
 from paceline_core import in_place
 from paceline_core.in_place import Action, Exit, Order, Report
 from paceline_core.launch import Launch, Role

@@ -15,8 +15,8 @@ from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.launcher.preflight import Request
-from paceline.launcher.restarts import RunHistory
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.restarts import RunHistory
 from paceline_core.errors import BatchNeeded, CheckpointDamaged
 from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec

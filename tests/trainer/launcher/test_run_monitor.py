@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import torch
 
-from paceline.launcher import run_monitor
-from paceline.launcher.preflight import Request
-from paceline.launcher.replica import Replica, Start
-from paceline.launcher.restarts import RunHistory, killed
-from paceline.launcher.run_monitor import RunMonitor
-from paceline.launcher.run_processes import Interrupts, RunProcesses
+from paceline.launcher.local import run_monitor
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.replica import Replica, Start
+from paceline.launcher.local.restarts import RunHistory, killed
+from paceline.launcher.local.run_monitor import RunMonitor
+from paceline.launcher.local.run_processes import Interrupts, RunProcesses
 from paceline.model import weight_files
 from paceline.reports.sources import local_process
 from paceline_core.spec import DistributedTraining

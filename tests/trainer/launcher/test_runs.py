@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.launcher.watchdog import members
+from paceline.launcher.local.watchdog import members
 from paceline_core import limits
 from paceline_core.modes import MODES
 from tests.support.runs import Run, command, environment, manifest, write

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.launcher.shadowed_modules import hint
+from paceline.launcher.local.shadowed_modules import hint
 from tests.support.runs import Run
 from tests.support.trainer.runs import script
 

@@ -15,7 +15,7 @@ import yaml
 
 from paceline import cli
 from paceline.cli import commands
-from paceline.launcher.run_processes import Interrupts
+from paceline.launcher.local.run_processes import Interrupts
 from paceline_core.errors import SpecError
 from tests.support.runs import Run, environment, manifest
 from tests.support.trainer.runs import script

@@ -4,9 +4,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paceline.launcher import watchdog
-from paceline.launcher.preflight import Request
-from paceline.launcher.run_processes import RunProcesses
+from paceline.launcher.local import watchdog
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.run_processes import RunProcesses
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import manifest
 

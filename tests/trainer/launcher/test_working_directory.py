@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 
 from paceline.launcher import result_files
-from paceline.launcher.pod_archive import PodArchive
+from paceline.launcher.pod.pod_archive import PodArchive
 from paceline.launcher.result_files import State
 from paceline_core.errors import ResultsNotSaved
 from paceline_core.results_policy import Outcome
@@ -135,7 +135,7 @@ def test_open_file_waits_unless_it_is_a_log(pods, monkeypatch):
             file.write(b"half")
         pod.syncs()
         assert contents(pods.download().folder) == {"state": "whole", "step-1": "x", "log": "half"}
-        monkeypatch.setattr("paceline.launcher.file_sync.LOG_SECONDS", 0)
+        monkeypatch.setattr("paceline.launcher.pod.file_sync.LOG_SECONDS", 0)
         pod.syncs()
     assert pods.start(0).written() == {"state": "whole", "new": "half", "log": "half"}
 

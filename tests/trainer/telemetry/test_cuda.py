@@ -12,7 +12,7 @@ import torch
 from paceline._torch import device as devices
 from paceline.backends.all_reduce.backend import _check_reducible
 from paceline.checkpoint import random_states
-from paceline.launcher.run_processes import gpus, gpus_of
+from paceline.launcher.local.run_processes import gpus, gpus_of
 from paceline.recovery import script_state
 from paceline.telemetry.worker.device_timeline import DeviceTimeline
 from paceline.telemetry.worker.phase_clock import PhaseClock

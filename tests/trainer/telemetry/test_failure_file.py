@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.launcher import restarts
-from paceline.launcher.replica import Replica, Start
+from paceline.launcher.local import restarts
+from paceline.launcher.local.replica import Replica, Start
 from paceline.telemetry import failure
 from paceline_core.errors import PeerLost, UsageError
 

@@ -10,7 +10,7 @@ import pytest
 
 from paceline.cli import report_command
 from paceline.cli.top import Options, top
-from paceline.launcher.output.display import JsonDisplay, TextDisplay, summary
+from paceline.launcher.local.display import JsonDisplay, TextDisplay, summary
 from paceline.reports import status_answer
 from paceline.telemetry import failure, http_pages, json_text, metrics
 from paceline.telemetry.process_trace import ProcessTrace

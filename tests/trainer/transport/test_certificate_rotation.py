@@ -13,7 +13,7 @@ import pytest
 import torch
 from cryptography import x509
 
-from paceline.launcher.certificates import RunCertificates
+from paceline.launcher.local.certificates import RunCertificates
 from paceline.transport import endpoint
 from paceline.transport.tls_contexts import ServerContext, client_context
 from paceline_core.errors import ProtocolError, Unreachable

@@ -244,11 +244,11 @@ def _validate(options: argparse.Namespace) -> int:
 def _run(options: argparse.Namespace) -> int:
     from paceline.checkpoint.storage.lookup import place_of
     from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of, root_of
-    from paceline.launcher.output.background_output import in_background
-    from paceline.launcher.output.display import JsonDisplay, TextDisplay
-    from paceline.launcher.planned_kills import PlannedKill
-    from paceline.launcher.preflight import Request, earlier_checkpoints, parse_slow
-    from paceline.launcher.run import run
+    from paceline.launcher.local.background_output import in_background
+    from paceline.launcher.local.display import JsonDisplay, TextDisplay
+    from paceline.launcher.local.planned_kills import PlannedKill
+    from paceline.launcher.local.preflight import Request, earlier_checkpoints, parse_slow
+    from paceline.launcher.local.run import run
 
     text = _with_checkpoints(_manifest_text(options), options)
     training = manifest.one(text, options.file)

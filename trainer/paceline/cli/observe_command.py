@@ -101,7 +101,7 @@ def _summary(analysis: "subprocess.Popen[bytes]", exit_code: int, folder: Path) 
         output, _ = analysis.communicate(f"{exit_code}\n".encode(), END_SECONDS)
         if analysis.returncode:
             return [f"paceline: there is no summary, because the analysis ended with code {analysis.returncode}"]
-        from paceline.launcher.output.display import summary
+        from paceline.launcher.local.display import summary
 
         result = json.loads(output or "null")
         return [] if result is None else ["", *summary(result | {"folder": str(folder)})]

@@ -11,7 +11,7 @@ from paceline.client.download import OnProgress
 from paceline.client.storage import Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.launcher import result_files
-from paceline.launcher.held_files import WAITING
+from paceline.launcher.pod.held_files import WAITING
 from paceline.launcher.result_files import Index
 from paceline_core import results_policy
 from paceline_core.errors import SpecError

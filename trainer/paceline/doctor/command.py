@@ -9,7 +9,7 @@ from pathlib import Path
 from paceline import startup
 from paceline.doctor import bug_report, local_runs
 from paceline.doctor.findings import Finding, Result, table, verdict
-from paceline.launcher.run_processes import gpus
+from paceline.launcher.local.run_processes import gpus
 from paceline.terminal import standard_streams
 from paceline_core import command_variables, devices
 from paceline_core.errors import SpecError

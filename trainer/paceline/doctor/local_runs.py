@@ -11,8 +11,8 @@ import yaml
 
 from paceline import manifest
 from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, Finding, Result, verdict
-from paceline.launcher.preflight import Request
-from paceline.launcher.run import run
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.run import run
 from paceline_core.modes import MODES, Mode
 from paceline_core.spec import API_VERSION, KIND, SERVERS_FIELD, Topology, is_ring
 from paceline_core.strategies import STRATEGIES

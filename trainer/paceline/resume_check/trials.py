@@ -10,9 +10,9 @@ from typing import Any
 from paceline import manifest
 from paceline.backends.native.backend import SAVES_ITSELF
 from paceline.checkpoint.commit import NOT_SAVED
-from paceline.launcher.preflight import Request
-from paceline.launcher.replica import MEMORY_HINT
-from paceline.launcher.run import run
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.replica import MEMORY_HINT
+from paceline.launcher.local.run import run
 from paceline.manifest import scripts
 from paceline.recovery.check_files import CheckPlan, Records
 from paceline_core import modes, validation

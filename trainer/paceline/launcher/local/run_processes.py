@@ -18,10 +18,10 @@ from typing import Any, Self
 
 from paceline import startup
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.launcher import ports, watchdog
-from paceline.launcher.certificates import RunCertificates
-from paceline.launcher.preflight import ARRIVALS, Request, search_path
-from paceline.launcher.replica import Replica, ShowLine, Start
+from paceline.launcher.local import ports, watchdog
+from paceline.launcher.local.certificates import RunCertificates
+from paceline.launcher.local.preflight import ARRIVALS, Request, search_path
+from paceline.launcher.local.replica import Replica, ShowLine, Start
 from paceline_core import command_variables, limits
 from paceline_core.errors import BatchNeeded, SpecError
 from paceline_core.launch import SUPERVISOR, Launch, Role, replicas

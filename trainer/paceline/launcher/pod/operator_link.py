@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.launcher.pod_output import start_without_signals
+from paceline.launcher.pod.pod_output import start_without_signals
 from paceline.transport import listening
 from paceline_core import in_place
 from paceline_core.in_place import Action, Exit, Order, Report

@@ -21,14 +21,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline import startup
-from paceline.launcher import leftovers, operator_link, pod_results, submitted_code, working_directory
-from paceline.launcher.pod_messages import say
-from paceline.launcher.pod_output import PodOutput
-from paceline.launcher.pod_processes import PodProcesses
-from paceline.launcher.pod_results import PodResults, StoredResults
+from paceline.launcher import submitted_code
+from paceline.launcher.pod import leftovers, operator_link, pod_results, working_directory
+from paceline.launcher.pod.pod_messages import say
+from paceline.launcher.pod.pod_output import PodOutput
+from paceline.launcher.pod.pod_processes import PodProcesses
+from paceline.launcher.pod.pod_results import PodResults, StoredResults
+from paceline.launcher.pod.unfinished_files import TICK_NANOSECONDS
+from paceline.launcher.pod.working_directory import WorkingDirectory
 from paceline.launcher.result_files import State
-from paceline.launcher.unfinished_files import TICK_NANOSECONDS
-from paceline.launcher.working_directory import WorkingDirectory
 from paceline.telemetry import failure
 from paceline.telemetry.failure import KEPT_BYTES
 from paceline_core import in_place
@@ -38,7 +39,7 @@ from paceline_core.launch import PREFIX, Launch, Role, local_environments
 from paceline_core.results_policy import HOLD_SECONDS, Outcome
 
 if TYPE_CHECKING:
-    from paceline.launcher.pod_report import PodReport
+    from paceline.launcher.pod.pod_report import PodReport
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
@@ -282,7 +283,7 @@ def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | N
     """Return the pod's saved report, or None if the training has no `checkpoint.to`."""
     if not (json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}).get("to"):
         return None
-    from paceline.launcher import pod_report
+    from paceline.launcher.pod import pod_report
 
     return pod_report.of_pod(environment, output)
 

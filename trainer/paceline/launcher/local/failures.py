@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Any
 
-from paceline.launcher.replica import Replica
-from paceline.launcher.restarts import killed
+from paceline.launcher.local.replica import Replica
+from paceline.launcher.local.restarts import killed
 from paceline_core import restart_policy
 
 

@@ -26,9 +26,9 @@ from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import private_writing
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.files.private_writing import is_plain_file
-from paceline.launcher.planned_kills import PlannedKills
-from paceline.launcher.preflight import Request
-from paceline.launcher.replica import SIGNALLED, Replica
+from paceline.launcher.local.planned_kills import PlannedKills
+from paceline.launcher.local.preflight import Request
+from paceline.launcher.local.replica import SIGNALLED, Replica
 from paceline.reports.sources.run_folders import MANIFEST
 from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files.patient_log import BufferingLog
-from paceline.launcher import shadowed_modules
-from paceline.launcher.output.output_lines import PARTIAL_LINE_SECONDS, OutputLines
+from paceline.launcher.local import shadowed_modules
+from paceline.launcher.output_lines import PARTIAL_LINE_SECONDS, OutputLines
 from paceline.launcher.stopped_processes import command_pid
 from paceline.telemetry import failure
 from paceline.terminal import standard_streams

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.launcher.pod_output import PodOutput
+from paceline.launcher.pod.pod_output import PodOutput
 from paceline.launcher.stopped_processes import StoppedProcesses, command_pid
 from paceline.telemetry import failure
 from paceline_core import command_variables

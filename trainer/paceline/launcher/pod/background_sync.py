@@ -9,10 +9,10 @@ from pathlib import Path
 
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import step_of
-from paceline.launcher.file_sync import BATCH_BYTES
-from paceline.launcher.pod_messages import warn
-from paceline.launcher.pod_output import start_without_signals
-from paceline.launcher.unfinished_files import OpenFiles
+from paceline.launcher.pod.file_sync import BATCH_BYTES
+from paceline.launcher.pod.pod_messages import warn
+from paceline.launcher.pod.pod_output import start_without_signals
+from paceline.launcher.pod.unfinished_files import OpenFiles
 from paceline_core import results_policy
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch

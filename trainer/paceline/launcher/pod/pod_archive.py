@@ -10,7 +10,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from paceline.launcher import result_files, result_store
-from paceline.launcher.pod_messages import warn_about
+from paceline.launcher.pod.pod_messages import warn_about
 from paceline.launcher.result_files import Index, ResultFile, State
 from paceline.launcher.result_store import Pieces
 from paceline_core.errors import PacelineError

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from paceline.checkpoint.manifest import sha256
 from paceline.files import private_writing
 from paceline.launcher import result_files
-from paceline.launcher.pod_messages import say, warn_about
+from paceline.launcher.pod.pod_messages import say, warn_about
 from paceline.launcher.result_files import Index, Kind, ResultFile
 from paceline.terminal.text import size_text
 from paceline_core import results_policy

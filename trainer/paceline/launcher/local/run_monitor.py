@@ -14,12 +14,12 @@ from typing import Any
 
 from paceline.checkpoint.manifest import CheckpointTooNew
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.launcher.failures import root_cause, runner_failure
-from paceline.launcher.machine_log import MachineLog
-from paceline.launcher.output.display import Display
-from paceline.launcher.replica import Replica
-from paceline.launcher.restarts import RunHistory, killed, needs_replacement
-from paceline.launcher.run_processes import Interrupts, RunProcesses
+from paceline.launcher.local.display import Display
+from paceline.launcher.local.failures import root_cause, runner_failure
+from paceline.launcher.local.machine_log import MachineLog
+from paceline.launcher.local.replica import Replica
+from paceline.launcher.local.restarts import RunHistory, killed, needs_replacement
+from paceline.launcher.local.run_processes import Interrupts, RunProcesses
 from paceline.launcher.stopped_processes import StoppedProcesses
 from paceline.reports.sources import local_process
 from paceline.telemetry import json_text

@@ -1,6 +1,6 @@
 """`paceline run`: prepare the run folder, start the processes and monitor them to the end, across restarts.
 
-The restart policy for killed processes is in paceline/launcher/restarts.py.
+The restart policy for killed processes is in paceline/launcher/local/restarts.py.
 """
 
 import secrets
@@ -11,12 +11,12 @@ from typing import Any
 
 from paceline.files import private_writing
 from paceline.files.patient_log import retry_on_full_disk
-from paceline.launcher.failures import runner_failure
-from paceline.launcher.output.display import Display
-from paceline.launcher.preflight import Request, check, cluster_only
-from paceline.launcher.restarts import LOGS, RunHistory
-from paceline.launcher.run_monitor import RunMonitor
-from paceline.launcher.run_processes import Interrupts, RunProcesses
+from paceline.launcher.local.display import Display
+from paceline.launcher.local.failures import runner_failure
+from paceline.launcher.local.preflight import Request, check, cluster_only
+from paceline.launcher.local.restarts import LOGS, RunHistory
+from paceline.launcher.local.run_monitor import RunMonitor
+from paceline.launcher.local.run_processes import Interrupts, RunProcesses
 from paceline.manifest.redaction import masked
 from paceline.reports.sources.run_folders import MANIFEST
 from paceline.telemetry import json_text

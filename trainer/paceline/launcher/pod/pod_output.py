@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import IO
 
 from paceline.files import bounded_reading
-from paceline.launcher.output.output_lines import PARTIAL_LINE_SECONDS
+from paceline.launcher.output_lines import PARTIAL_LINE_SECONDS
 
 TAIL_BYTES = 64 << 10  # Per process.
 DRAIN_SECONDS = 1.0  # How long to wait for output to end: a process's orphans may keep its pipes open.

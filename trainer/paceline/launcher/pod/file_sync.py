@@ -15,13 +15,13 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from paceline.launcher import unfinished_files
-from paceline.launcher.pod_archive import BATCH_FILES, THREADS, Listed, PodArchive
-from paceline.launcher.pod_messages import Progress, warn_about
+from paceline.launcher.pod import unfinished_files
+from paceline.launcher.pod.pod_archive import BATCH_FILES, THREADS, Listed, PodArchive
+from paceline.launcher.pod.pod_messages import Progress, warn_about
+from paceline.launcher.pod.unfinished_files import LOG_SECONDS, TICK_NANOSECONDS, OpenFiles
+from paceline.launcher.pod.working_directory import WorkingDirectory, may_leave_the_pod, version
 from paceline.launcher.result_files import Kind, ResultFile, State
 from paceline.launcher.result_store import PIECE, remove_file
-from paceline.launcher.unfinished_files import LOG_SECONDS, TICK_NANOSECONDS, OpenFiles
-from paceline.launcher.working_directory import WorkingDirectory, may_leave_the_pod, version
 
 PARTIAL = ".partial"  # The suffix under which a half-written file is set aside.
 BATCH_BYTES = 64 << 20

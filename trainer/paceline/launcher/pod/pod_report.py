@@ -15,7 +15,7 @@ from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files.content import Content
-from paceline.launcher.pod_output import DRAIN_SECONDS, PodOutput, start_without_signals
+from paceline.launcher.pod.pod_output import DRAIN_SECONDS, PodOutput, start_without_signals
 from paceline.manifest.scripts import to_yaml
 from paceline.reports import code_profile
 from paceline.reports.sources.run_folders import MANIFEST, STATUS

@@ -15,7 +15,7 @@ from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder, step_of
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files import bounded_reading
-from paceline.launcher.planned_kills import PlannedKill
+from paceline.launcher.local.planned_kills import PlannedKill
 from paceline.manifest.redaction import HIDDEN, masked
 from paceline.reports.sources.run_folders import MANIFEST, Run
 from paceline_core import modes

@@ -10,15 +10,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from paceline.launcher import file_sync, working_directory
-from paceline.launcher.background_sync import BackgroundSync, checkpoint_step
-from paceline.launcher.file_sync import FileSync
-from paceline.launcher.held_files import POLL_SECONDS, HeldFiles, Source
-from paceline.launcher.pod_archive import PodArchive, Superseded, empty_index
-from paceline.launcher.pod_messages import Progress, say, warn
+from paceline.launcher.pod import file_sync, working_directory
+from paceline.launcher.pod.background_sync import BackgroundSync, checkpoint_step
+from paceline.launcher.pod.file_sync import FileSync
+from paceline.launcher.pod.held_files import POLL_SECONDS, HeldFiles, Source
+from paceline.launcher.pod.pod_archive import PodArchive, Superseded, empty_index
+from paceline.launcher.pod.pod_messages import Progress, say, warn
+from paceline.launcher.pod.unfinished_files import OpenFiles
+from paceline.launcher.pod.working_directory import WorkingDirectory, version
 from paceline.launcher.result_files import Kind, State
-from paceline.launcher.unfinished_files import OpenFiles
-from paceline.launcher.working_directory import WorkingDirectory, version
 from paceline.model import weight_files
 from paceline_core import results_policy
 from paceline_core.checkpoint_policy import Resume

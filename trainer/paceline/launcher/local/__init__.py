@@ -1,0 +1,1 @@
+"""The local runner of `paceline run`. It starts in `run.py`."""
