@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from paceline.data import loop_inference
+from paceline.data import iteration_inference
 from paceline.data.position import DataPosition, Iteration
 from paceline.data.remainder import WHOLE, Remainder, Uneven
 
@@ -50,7 +50,7 @@ class Epochs:
         epoch = self.next_epoch()
         before = self._current
         if self._ahead is None and before is not None:
-            self._ahead = loop_inference.prefetch_after_epoch(before)
+            self._ahead = iteration_inference.prefetch_after_epoch(before)
         self._current = Iteration(epoch, before if before and before.open else None, number=self._started[epoch])
         if not any(around.open and around.steps for around in _around(self._current)):
             self._started[epoch] += 1
@@ -316,13 +316,13 @@ class Epochs:
         ):
             iteration.steps += new_steps
             self._note(iteration)
-            self._ahead = loop_inference.prefetch_after_step(iteration, self._ahead)
+            self._ahead = iteration_inference.prefetch_after_step(iteration, self._ahead)
             self._trains = True
 
     def _is_for_later(self, iteration: Iteration) -> bool:
         """Return True if steps use the batches of an iteration that ended before the first of them."""
         others = (other for other in self._all_sets() if other is not self)
-        return loop_inference.trains_after_end(iteration, any(other.open() for other in others))
+        return iteration_inference.trains_after_end(iteration, any(other.open() for other in others))
 
     def _note(self, trained: Iteration) -> None:
         """Record that this is the iteration of its epoch that is trained on."""

@@ -1,4 +1,4 @@
-"""Everything that Paceline infers about the script's loop from the order of batch requests, gradients and steps.
+"""Infer the script's position in its loop from the order of batch requests, gradients and steps.
 
 Add no rules here: a new kind of loop should tell Paceline where it is, through an integration or the public API.
 """
@@ -6,14 +6,12 @@ Add no rules here: a new kind of loop should tell Paceline where it is, through 
 import time
 from collections import Counter
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
+from paceline.data.datasets import DataSets
 from paceline.data.position import DataPosition, Iteration
-
-if TYPE_CHECKING:
-    from paceline.data.datasets import DataSets
 
 
 class ComputeTimes(Protocol):
@@ -34,7 +32,7 @@ class BatchRequest(NamedTuple):
 class LoopTracker:
     """One script's position in its loop."""
 
-    def __init__(self, data_sets: "DataSets", times: ComputeTimes) -> None:
+    def __init__(self, data_sets: DataSets, times: ComputeTimes) -> None:
         self.data_sets = data_sets
         self._times = times
         self.batch_size = 0  # Samples in the newest batch.
@@ -162,35 +160,3 @@ class LoopTracker:
         elif newest is not None and self.between_iterations:
             positions[self.dataset] = replace(newest, is_kept=False)
         return positions
-
-
-def prefetch_after_step(iteration: Iteration, known: int | None) -> int | None:
-    """Update the number of batches that the script prefetches, from the batch counts at an iteration's first steps.
-
-    A prefetching script requests more batches before its first step than before the next ones. So does one whose first
-    steps a GradScaler skips, but that one has computed gradients for each batch.
-    """
-    counts = iteration.counts = iteration.counts or [0]
-    if not iteration.open or len(counts) == 4 or iteration.given == counts[-1]:
-        return known
-    counts.append(iteration.given)
-    if counts[1] == counts[0] + 1:
-        return 0
-    if len(counts) < 4:
-        return known
-    start, first, second, third = counts
-    extra = first - start - (second - first) if third - second == second - first else 0
-    return max(0, min(extra, third - start - iteration.computed))
-
-
-def prefetch_after_epoch(iteration: Iteration) -> int | None:
-    """Infer prefetching from an epoch that was too short for `prefetch_after_step`. Return None if inconclusive."""
-    if not iteration.steps or iteration.steps_within is None:
-        return None
-    stepped_after_end = iteration.is_exhausted and iteration.steps > iteration.steps_within
-    return int(stepped_after_end and iteration.computed < iteration.yielded_here)
-
-
-def trains_after_end(iteration: Iteration, others_are_open: bool) -> bool:
-    """Return True if steps after an iteration's end use its batches, and False if it was an evaluation."""
-    return iteration.computes and not (iteration.is_exhausted and others_are_open)

@@ -39,7 +39,7 @@ def main(worker: int, dumps: int, frozen_seconds: float, period: float) -> None:
             if report or silence >= frozen_seconds:
                 from paceline.control.stalls.watchdog_link import WatchdogLink
 
-                link = WatchdogLink(worker, int(target), dumps, period)
+                link = WatchdogLink(worker, int(target), DUMP, dumps, period)
         elif silence >= frozen_seconds:
             link.report_frozen(float(idle), silence, int(thread), native == b"1")
         else:

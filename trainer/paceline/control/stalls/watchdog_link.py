@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 
 from paceline._torch.thread_stacks import Frame
-from paceline.control.stalls import own_stacks, watchdog
+from paceline.control.stalls import own_stacks
 from paceline.control.stalls.idle_report import IdleAnswer, IdleReport
 from paceline.telemetry import failure
 from paceline.transport import endpoint
@@ -20,17 +20,19 @@ from paceline_core.launch import Launch
 
 ANSWER_SECONDS = 10.0
 DUMP_SECONDS = 0.3  # A dump is complete after this long without output.
+READ_BYTES = 1 << 20
 
 
 class WatchdogLink:
     """The sender of one worker's reports, at most one per `period`. It kills the worker if the answer says so."""
 
-    def __init__(self, worker: int, target: int, dumps: int, period: float) -> None:
+    def __init__(self, worker: int, target: int, dump_signal: int, dumps: int, period: float) -> None:
         launch = Launch.from_environment(os.environ)
         assert launch is not None, "the worker passes its launch settings"
         self._launch = launch
         self._worker = worker
         self._target = target
+        self._dump_signal = dump_signal
         self._dumps = dumps
         self._period = period
         self._channel: Channel | None = None
@@ -59,12 +61,12 @@ class WatchdogLink:
     def _dump(self) -> dict[int, list[Frame]]:
         self._read_dumps(0.0)  # Discard the answers to earlier signals.
         with suppress(ProcessLookupError):
-            os.kill(self._target, watchdog.DUMP)
+            os.kill(self._target, self._dump_signal)
         return own_stacks.parse_dump(self._read_dumps(DUMP_SECONDS).decode(errors="replace"))
 
     def _read_dumps(self, seconds: float) -> bytes:
         text = b""
-        while select.select([self._dumps], [], [], seconds)[0] and (data := os.read(self._dumps, watchdog.CHUNK)):
+        while select.select([self._dumps], [], [], seconds)[0] and (data := os.read(self._dumps, READ_BYTES)):
             text += data
         return text
 
