@@ -1,8 +1,8 @@
 """The interface between the worker's lifecycle and the way in which it trains."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -95,3 +95,11 @@ class TrainingBackend(Backend, ResumeHost):
     def has_loaded_weights(self) -> bool:
         """Return True if the script has given its parameters other values since the last step."""
         return False
+
+    @contextmanager
+    def _replayed_step(self, group: int) -> Iterator[None]:
+        """Pass over a step that the lost worker had already made and reported. The caller counts it in the block."""
+        if self.is_exact:
+            self.resume.check_replay(self.launch.ordinal)
+        yield
+        self.resume.step_replayed(group)

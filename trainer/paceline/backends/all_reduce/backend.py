@@ -223,7 +223,11 @@ class AllReduceBackend(TrainingBackend):
     def after_update(self, group: RingOptimizer, skipped: bool) -> None:
         """Record a step, and save a checkpoint if one is due."""
         if group.steps_to_replay:
-            self._replay_step(group)
+            with self._replayed_step(self._groups.index(group)):
+                group.count_step()
+                self._member.step_replayed()
+            self._recovery.stepped(group)
+            self._is_replaying = any(each.steps_to_replay for each in self._groups)
             return
         self._recovery.stepped(group)
         group.count_step()
@@ -266,15 +270,6 @@ class AllReduceBackend(TrainingBackend):
     def reload_model(self) -> None:
         """Load the checkpoint again if the script has changed the model."""
         self._checkpoints.restore_again()
-
-    def _replay_step(self, group: RingOptimizer) -> None:
-        """Pass over a step that the lost worker had already made and reported."""
-        self.resume.check_replay(self.launch.ordinal)
-        group.count_step()
-        self._member.step_replayed()
-        self.resume.step_replayed(self._groups.index(group))
-        self._recovery.stepped(group)
-        self._is_replaying = any(each.steps_to_replay for each in self._groups)
 
     def _registered_modules(self) -> dict[str, torch.nn.Module]:
         """Return the modules passed to paceline.state() that share no tensor with a trained model."""

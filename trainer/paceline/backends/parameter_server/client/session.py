@@ -123,7 +123,13 @@ class ServerSession(TrainingBackend, Generic[E]):
     def finish_step(self, exchange: E) -> None:
         """Exchange with the servers if that is due, and record the step."""
         if exchange.skips_step:
-            self._replay_step(exchange)
+            with self._replayed_step(exchange.group.number):
+                self._replayed_batch = self.script.loop.training_requests
+                self.resume.step_started(exchange.group.number)
+                before = exchange.number
+                self.last = exchange.step()
+                self.number += exchange.number - before
+            self._observer.discard_step()
             return
         self.last = exchange.step()
         self.accepted_steps += self.last.accepted
@@ -253,18 +259,6 @@ class ServerSession(TrainingBackend, Generic[E]):
             exchange.replace_lost_worker(step, sum(replay_until), not self.is_exact and self.resume.is_before_position)
             self._is_replaying = self._is_replaying or exchange.steps_to_replay > 0
             log.warning(REJOINED, self.launch.ordinal, step, exchange.steps_to_replay)
-
-    def _replay_step(self, exchange: E) -> None:
-        """Pass over a step that the lost worker had already made and reported."""
-        if self.is_exact:
-            self.resume.check_replay(self.launch.ordinal)
-        self._replayed_batch = self.script.loop.training_requests
-        self.resume.step_started(exchange.group.number)
-        before = exchange.number
-        self.last = exchange.step()
-        self.number += exchange.number - before
-        self.resume.step_replayed(exchange.group.number)
-        self._observer.discard_step()
 
     def _check_not_trained_twice(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
         if any(exchange.group.optimizer is optimizer for exchange in self.exchanges):
