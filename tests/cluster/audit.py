@@ -26,7 +26,7 @@ def asked(account: str, objects: list[Object]) -> tuple[set[Right], list[str]]:
         resource = "/".join(filter(None, (reference["resource"], reference.get("subresource"))))
         used.add((reference.get("apiGroup", ""), resource, event["verb"]))
         answer = event["responseStatus"]
-        deprived = any(lost <= event["stageTimestamp"] <= granted_anew for lost, granted_anew in without)
+        deprived = any(lost <= event["stageTimestamp"] <= granted_again for lost, granted_again in without)
         if answer.get("code") == 403 and "PodSecurity" not in answer["message"] and not deprived:
             forbidden.append(answer["message"])
     return used, forbidden

@@ -43,7 +43,7 @@ def main() -> None:
 
 def run(task: dict[str, Any]) -> dict[str, Any]:
     """Run one script."""
-    _begin_anew(task)
+    _reset_process(task)
     names: dict[str, Any] = {"__name__": "__main__", "MODE": task["mode"], "FOLDER": task["folder"]}
     training = paceline._training()
     if task["leaves_after"]:
@@ -69,7 +69,7 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
     return {"error": error, "result": names.get("result")}
 
 
-def _begin_anew(task: dict[str, Any]) -> None:
+def _reset_process(task: dict[str, Any]) -> None:
     for name in [n for n in os.environ if n.startswith("PACELINE_")]:
         del os.environ[name]
     os.environ.update(task["environment"])

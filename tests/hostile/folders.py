@@ -65,7 +65,7 @@ def status(**given: Any) -> Callable[[Path], object]:
     return text("status.json", json.dumps(straggling() | given))
 
 
-def goes_on(endpoints: Any) -> Callable[[Path], object]:
+def still_running(endpoints: Any) -> Callable[[Path], object]:
     def make(folder: Path) -> None:
         (folder / "result.json").unlink()
         (folder / "endpoints.json").write_text(json.dumps(endpoints))
@@ -222,16 +222,19 @@ FOLDERS: dict[str, Hostile] = {
         "invalid status (overall_verdict.lag_share",
     ),
     "an address elsewhere": Hostile(
-        goes_on({"status": "http://192.0.2.1:80/status", "metrics": {}}), ("report", "top", "trace")
+        still_running({"status": "http://192.0.2.1:80/status", "metrics": {}}), ("report", "top", "trace")
     ),
     "an address of a file": Hostile(
-        goes_on({"status": "file:///etc/passwd", "metrics": {"a": "file:///etc/passwd"}}), ("report", "top", "trace")
+        still_running({"status": "file:///etc/passwd", "metrics": {"a": "file:///etc/passwd"}}),
+        ("report", "top", "trace"),
     ),
     "an address with a password": Hostile(
-        goes_on({"status": "http://127.0.0.1:80@192.0.2.1/status"}), ("report", "top")
+        still_running({"status": "http://127.0.0.1:80@192.0.2.1/status"}), ("report", "top")
     ),
     "addresses of other types": Hostile(
-        goes_on({"status": 5, "metrics": [1]}), ("report", "top", "trace"), "endpoints.json: cannot be read: status"
+        still_running({"status": 5, "metrics": [1]}),
+        ("report", "top", "trace"),
+        "endpoints.json: cannot be read: status",
     ),
     # links, pipes and folders
     "report.html is a link": Hostile(link("report.html", "victim")),

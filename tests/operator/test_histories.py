@@ -52,7 +52,7 @@ class History(RuleBasedStateMachine):
         self.links = links  # The trainer image can restart in place.
         for _ in range(3 if runs else 0):
             self.reconcile()
-            self.nodes_and_scripts_go_on()
+            self.advance_nodes_and_scripts()
 
     @property
     def pods(self) -> dict[str, Pod]:
@@ -215,7 +215,7 @@ class History(RuleBasedStateMachine):
             return
         for _ in range(LOOKS):
             decision = self.reconcile()
-            self.nodes_and_scripts_go_on()
+            self.advance_nodes_and_scripts()
             suspended = self.scene.spec.run_policy.suspend
             if decision.requeue_after is None or (self.scene.state.formed and self.is_whole() and not suspended):
                 break
@@ -227,7 +227,7 @@ class History(RuleBasedStateMachine):
         assert all(p.attempt == state.attempt for p in self.pods.values()), "none of an old attempt"
         assert not suspended or state.result or not self.pods
 
-    def nodes_and_scripts_go_on(self) -> None:
+    def advance_nodes_and_scripts(self) -> None:
         """Start and delete pods, end servers after the last worker, and fail workers that lost a server."""
         for pod in list(self.pods.values()):
             if pod.terminating is not None:

@@ -304,7 +304,7 @@ train(model, optimizer)
         note="AllReduce: GPUs only; torch raises an error on CPUs",
     ),
     Row(
-        "a buffer assigned anew in `forward`",
+        "a buffer reassigned in `forward`",
         """
 class Net(nn.Module):
     def __init__(self):
@@ -320,7 +320,6 @@ model, optimizer = paceline.distribute(model, optimizer)
 train(model, optimizer)
 result = model.calls.item()
 """,
-        title="a buffer reassigned in `forward`",
     ),
     Row(
         "a frozen copy that the script moves (a target network)",

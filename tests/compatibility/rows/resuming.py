@@ -29,7 +29,7 @@ optimizer.load_state_dict(checkpoint["optimizer"])
 schedule.load_state_dict(checkpoint["schedule"])
 """
 DISTRIBUTE = "model, optimizer = paceline.distribute(model, optimizer)\n"
-GO_ON = "train(model, optimizer, after=lambda step: schedule.step())\n"
+TRAIN_WITH_SCHEDULE = "train(model, optimizer, after=lambda step: schedule.step())\n"
 START = (
     """
 import copy, io
@@ -40,8 +40,8 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 )
 
 RESUMING = [
-    Row("resuming: state loaded before `distribute`", BEGUN + LOAD + DISTRIBUTE + GO_ON),
-    Row("resuming: state loaded after `distribute`", BEGUN + DISTRIBUTE + LOAD + GO_ON),
+    Row("resuming: state loaded before `distribute`", BEGUN + LOAD + DISTRIBUTE + TRAIN_WITH_SCHEDULE),
+    Row("resuming: state loaded after `distribute`", BEGUN + DISTRIBUTE + LOAD + TRAIN_WITH_SCHEDULE),
     Row(
         "`optimizer.state_dict()` has the state of the training",
         START
@@ -56,9 +56,9 @@ result = [state[0]["step"].item(), state[0]["exp_avg"].sum().item(), state[3]["e
         START
         + """
 train(model, optimizer)
-for it in (model, optimizer):
+for original in (model, optimizer):
     file = io.BytesIO()
-    torch.save(it, file)
+    torch.save(original, file)
     assert b"paceline" not in file.getvalue()
     file.seek(0)
     assert type(torch.load(file, weights_only=False)) in (nn.Sequential, torch.optim.Adam)
@@ -123,7 +123,7 @@ for step in range(STEPS):
 """,
     ),
     Row(
-        "a layer made anew between two steps, with a common seed",
+        "a layer reinitialized between two steps, with a common seed",
         START
         + """
 def after(step):
@@ -135,7 +135,7 @@ train(model, optimizer, after=after)
         title="a layer reinitialized between steps, with a common seed",
     ),
     Row(
-        "a layer made anew between two steps, at random: worker 0's counts",
+        "a layer reinitialized between two steps, at random: worker 0's counts",
         START
         + """
 def after(step):

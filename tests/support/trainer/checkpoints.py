@@ -88,7 +88,7 @@ def killed(tmp_path: Path, step: int, worker: int, cut: bool, strategy: str = "S
     return folder
 
 
-def kill_and_go_on(tmp_path: Path, run: Run, undisturbed: Outcome, strategy: str) -> None:
+def kill_and_resume(tmp_path: Path, run: Run, undisturbed: Outcome, strategy: str) -> None:
     """Check that a killed and resumed run reads the same batches and ends with the undisturbed weights."""
     for step, worker, cut in stops():
         print(f"killed after step {step}: {'everything' if cut else f'worker-{worker}'}")

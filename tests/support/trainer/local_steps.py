@@ -23,8 +23,8 @@ import torch, paceline
 torch.manual_seed(1)
 model = torch.nn.Linear(3000, 4)
 with torch.no_grad():
-    for it in model.parameters():
-        it.copy_(torch.randint(-8, 9, it.shape) / 4)
+    for parameter in model.parameters():
+        parameter.copy_(torch.randint(-8, 9, parameter.shape) / 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.125)
 model, optimizer = paceline.distribute(model, optimizer)
 torch.manual_seed(100 + paceline.rank())
@@ -55,7 +55,7 @@ for epoch in range(EPOCHS):
         seen += 1
         if "SEEN" in os.environ:
             with open(os.environ["SEEN"] + f"-{paceline.rank()}", "a") as file:
-                print(epoch, *(f"{it:.6f}" for it in x[:, 0]), file=file)
+                print(epoch, *(f"{value:.6f}" for value in x[:, 0]), file=file)
 print(f"made {seen} steps, finished {paceline.finished()}", flush=True)
 """
 

@@ -129,7 +129,7 @@ def shuffled(count: int = 24, size: int = 3) -> DataLoader[Any]:
 
 
 @kind
-def two_data_sets_in_turn_from_where_they_go_on(script: Script) -> None:
+def two_data_sets_in_turn_from_resumed_epochs(script: Script) -> None:
     one, two = script.shard(shuffled()), script.shard(shuffled(12, 2))
     for _ in one.epochs(3):
         for (x,) in one:

@@ -57,8 +57,8 @@ def first(use):
         errors.append(error)
 uses = [step, lambda: torch._dynamo.config.verbose, lambda: torch._dynamo.list_backends()]
 threads = [threading.Thread(target=first, args=(use,)) for use in uses]
-[it.start() for it in threads]
-[it.join() for it in threads]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
 assert not errors, errors
 """,
 }

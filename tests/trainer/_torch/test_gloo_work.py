@@ -129,7 +129,7 @@ def test_process_group_does_not_track_unrelated_sockets(tmp_path: object) -> Non
     assert of_two(CONNECTS, f"{tmp_path}/store") == ["1 set()", "2 set()"]  # gloo's, and that of small sums
 
 
-MADE_ANEW = """
+REBUILT = """
 import sys, torch, torch.distributed as dist
 from datetime import timedelta
 from types import SimpleNamespace
@@ -146,7 +146,7 @@ raise ValueError("of the script")
 
 
 def test_traceback_has_one_rank_prefix_after_regrouping() -> None:
-    done = subprocess.run([sys.executable, "-c", MADE_ANEW], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", REBUILT], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.splitlines()[-1] == "[rank0]: ValueError: of the script", done.stderr
 
 

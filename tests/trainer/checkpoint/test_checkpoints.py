@@ -19,7 +19,7 @@ from tests.support.trainer.checkpoints import (
     SCRIPT,
     a_checkpoint,
     a_file,
-    kill_and_go_on,
+    kill_and_resume,
     to_the_end,
 )
 
@@ -36,7 +36,7 @@ def test_synchronous_resumes_exactly_after_any_kill(
     tmp_path: Path, run: Run, undisturbed: Outcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
-    kill_and_go_on(tmp_path, run, undisturbed, "Synchronous")
+    kill_and_resume(tmp_path, run, undisturbed, "Synchronous")
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from tests.support.trainer.checkpoints import (
     SAMPLE,
     SCRIPT,
     STEPS,
-    kill_and_go_on,
+    kill_and_resume,
     seen,
     to_the_end,
 )
@@ -99,7 +99,7 @@ def test_all_reduce_resumes_exactly_after_any_kill(
     tmp_path: Path, run: Run, undisturbed: dict[str, Outcome], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
-    kill_and_go_on(tmp_path, run, undisturbed["AllReduce"], "AllReduce")
+    kill_and_resume(tmp_path, run, undisturbed["AllReduce"], "AllReduce")
 
 
 CLIPS = SCRIPT.replace(

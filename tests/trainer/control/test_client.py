@@ -45,19 +45,19 @@ def test_unsent_reports_are_delivered_after_reconnect(
     assert (len(steps) == 5) == (kept > 4), "of too many the newest"
 
 
-@pytest.mark.parametrize("went_on", [0, 2])
+@pytest.mark.parametrize("resumed_step", [0, 2])
 def test_script_recounting_steps_after_resume_is_warned(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, went_on: int
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, resumed_step: int
 ) -> None:
     """Such a script repeats all its steps, which would otherwise lengthen the training unnoticed."""
     trainee = Trainee(Served(tmp_path).address)
     trainee.session.reporter.total_steps = 4
-    if went_on:
-        trainee.session.control.resumed_at(went_on)
-        trainee.session.number = went_on
+    if resumed_step:
+        trainee.session.control.resumed_at(resumed_step)
+        trainee.session.number = resumed_step
     warnings = []
-    for steps in (range(went_on, 4), range(4, 6)):
+    for steps in (range(resumed_step, 4), range(4, 6)):
         trainee.steps(steps)
         warnings.append(caplog.text.count("counts its own steps"))
     trainee.weights()
-    assert warnings == [0, bool(went_on)]
+    assert warnings == [0, bool(resumed_step)]

@@ -14,7 +14,7 @@ from tests.support.trainer.resume_data_position import (
     Counter,
     Script,
     shuffled,
-    two_data_sets_in_turn_from_where_they_go_on,
+    two_data_sets_in_turn_from_resumed_epochs,
 )
 from tests.support.trainer.sampling import Worker, flat, no_counting_for_others, numbers, workers  # noqa: F401 - a fixture
 
@@ -196,7 +196,7 @@ def test_rank_0_peek_keeps_shards_disjoint() -> None:
 
 
 def test_alternating_loaders_resume_twice() -> None:
-    train = two_data_sets_in_turn_from_where_they_go_on
+    train = two_data_sets_in_turn_from_resumed_epochs
     store, before = run_whole(train)
     first = resume(store, before.states[8], train, ask=(9,))
     second = resume(store, first.states[9], train)

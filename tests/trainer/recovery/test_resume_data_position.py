@@ -77,7 +77,7 @@ def two_batches_a_step(script: Script) -> None:
 
 
 @kind
-def it_ends_epochs_by_itself(script: Script) -> None:
+def ends_epochs_by_itself(script: Script) -> None:
     loader, test, done = script.shard(shuffled()), script.shard(DataLoader(numbers(8))), Counter()
     script.state(done=done)
     for _ in range(3):
@@ -114,7 +114,7 @@ def augmented(script: Script) -> None:
 
 
 @kind
-def it_looks_first(script: Script) -> None:
+def peeks_first(script: Script) -> None:
     loader = script.shard(shuffled())
     first = iter(loader)  # as in torch's tutorials
     script.evaluated.append(next(first)[0].tolist())
@@ -125,7 +125,7 @@ def it_looks_first(script: Script) -> None:
 
 
 @kind
-def it_evaluates_on_what_it_trains_with(script: Script) -> None:
+def evaluates_on_training_data(script: Script) -> None:
     loader = script.shard(shuffled())
     done = Counter()
     script.state(done=done)
@@ -141,7 +141,7 @@ def it_evaluates_on_what_it_trains_with(script: Script) -> None:
 
 
 @kind
-def it_asks_for_each_batch(script: Script) -> None:
+def requests_each_batch(script: Script) -> None:
     def endless(loader: Any) -> Iterator[Any]:
         while True:
             yield from loader
@@ -157,7 +157,7 @@ def it_asks_for_each_batch(script: Script) -> None:
 
 
 @kind
-def a_second_data_set_is_begun_anew_whenever_it_ends(script: Script) -> None:
+def a_second_data_set_restarts_whenever_it_ends(script: Script) -> None:
     one, two = script.shard(shuffled()), script.shard(shuffled(8, 2))
     others = iter(two)
     for _ in range(3):
@@ -180,7 +180,7 @@ def two_lists_together(script: Script) -> None:
 
 
 @kind
-def it_draws_an_order_for_each_epoch(script: Script) -> None:
+def draws_an_order_for_each_epoch(script: Script) -> None:
     held = numbers(48)
     for _ in range(3):
         drawn = Subset(held, torch.randperm(48)[:24].tolist())
@@ -251,7 +251,7 @@ def a_sampler_with_a_state(script: Script) -> None:
 
 
 @kind
-def it_begins_where_it_goes_on(script: Script) -> None:
+def starts_at_the_resumed_epoch(script: Script) -> None:
     loader, test = script.shard(shuffled()), script.shard(DataLoader(numbers(8)))
     script.state(scheduler=script.scheduler)
     epochs = loader.epochs(3)
@@ -296,7 +296,7 @@ def two_data_sets_in_turn(script: Script) -> None:
 
 
 @kind
-def it_divides_by_itself(script: Script) -> None:
+def divides_by_itself(script: Script) -> None:
     held = numbers(24)
     sampler = DistributedSampler(held, WORLD_SIZE, script.worker.rank)  # type: ignore[var-annotated]
     loader = script.shard(DataLoader(held, batch_size=3, sampler=sampler))
@@ -317,7 +317,7 @@ def a_batch_drawn_for_each_step(script: Script) -> None:
 
 
 @kind
-def it_draws_by_itself(script: Script) -> None:
+def draws_by_itself(script: Script) -> None:
     done = Counter()
     script.state(done=done)
     torch.rand(3) if not done.count else None
@@ -350,7 +350,7 @@ def whole(name: str) -> Whole:
 
 
 UNCLEAR = (
-    "it_draws_by_itself",
+    "draws_by_itself",
     "a_batch_drawn_for_each_step",
 )  # The position of a collective call is ambiguous in these.
 
@@ -358,10 +358,10 @@ UNCLEAR = (
 @pytest.mark.scalable
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.sweep_except(
-    "two_data_sets_in_turn_from_where_they_go_on",
+    "two_data_sets_in_turn_from_resumed_epochs",
     "two_batches_a_step",
     "a_stream",
-    "it_evaluates_on_what_it_trains_with",
+    "evaluates_on_training_data",
     "two_lists_together",
     "an_epoch_for_each_step",
     "a_sampler_with_a_state",
@@ -420,7 +420,7 @@ def test_step_counting_loop_resumes_to_its_total() -> None:
         assert after.seen == before.seen[stopped:], stopped
 
 
-def it_fetches_ahead(script: Script) -> None:
+def prefetches_batches(script: Script) -> None:
     loader, computed = script.shard(shuffled()), [0.0]
     script.gradient_time = lambda: computed[0] or None
     for _ in range(3):
@@ -436,14 +436,14 @@ def it_fetches_ahead(script: Script) -> None:
 def test_prefetched_batch_is_repeated_after_resume() -> None:
     store: dict[str, Any] = {}
     before = Script(0, store, b"", tuple(range(1, 1000)))
-    it_fetches_ahead(before)
+    prefetches_batches(before)
     for stopped in range(3, before.number):  # Prefetching is detected after three steps.
         script = Script(0, store, before.states[stopped], (stopped + 1,))
-        it_fetches_ahead(script)
+        prefetches_batches(script)
         assert script.seen == before.seen[stopped:], stopped
         if stopped + 1 in script.states:
             again = Script(0, store, script.states[stopped + 1], ())
-            it_fetches_ahead(again)
+            prefetches_batches(again)
             assert again.seen == before.seen[stopped + 1 :], stopped
 
 

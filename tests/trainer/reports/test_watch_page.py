@@ -31,10 +31,10 @@ from tests.support.trainer.messages import control_plane, reported_step
 
 KEY = "a-path-that-nobody-guesses"
 SMALLEST_TEXT = """Math.min(...[...document.querySelectorAll("svg text")].map(
-    it => parseFloat(getComputedStyle(it).fontSize) * it.getScreenCTM().a))"""  # in a chart, pixels
-CUT_OFF = """[...document.querySelectorAll("svg text")].filter(it => {
-    const box = it.getBoundingClientRect(), card = it.closest("section").getBoundingClientRect();
-    return box.width > 0 && (box.left < card.left || box.right > card.right)}).map(it => it.textContent)"""
+    label => parseFloat(getComputedStyle(label).fontSize) * label.getScreenCTM().a))"""  # in a chart, pixels
+CUT_OFF = """[...document.querySelectorAll("svg text")].filter(label => {
+    const box = label.getBoundingClientRect(), card = label.closest("section").getBoundingClientRect();
+    return box.width > 0 && (box.left < card.left || box.right > card.right)}).map(label => label.textContent)"""
 
 
 def launched(folder: Path) -> Launch:

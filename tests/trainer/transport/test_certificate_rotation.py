@@ -320,7 +320,7 @@ model = torch.nn.Sequential(torch.nn.Linear(40, 60), torch.nn.BatchNorm1d(60), t
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 certificate = pathlib.Path(os.environ["PACELINE_TLS"], "cert.pem")
-SERVERS = {int(it.rpartition(":")[2]) for it in os.environ["PACELINE_SERVERS"].split(",")}
+SERVERS = {int(address.rpartition(":")[2]) for address in os.environ["PACELINE_SERVERS"].split(",")}
 first = before = certificate.read_bytes()
 
 def cut():

@@ -135,7 +135,7 @@ for step in range(17):
     optimizer.step()
     optimizer.zero_grad()
     if step == 13:
-        print("SUM", [f"{it.double().sum():.17g}" for it in model.state_dict().values()], flush=True)
+        print("SUM", [f"{tensor.double().sum():.17g}" for tensor in model.state_dict().values()], flush=True)
 """
 
 

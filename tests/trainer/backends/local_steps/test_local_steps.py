@@ -26,8 +26,8 @@ ALONE = """
 import copy
 from safetensors.torch import save_file
 local, merged = copy.deepcopy(model), copy.deepcopy(model)
-names = [name for name, it in merged.state_dict().items() if it.is_floating_point() and name != "mask"]
-held = {name: it.detach().clone() for name, it in merged.state_dict().items()}
+names = [name for name, tensor in merged.state_dict().items() if tensor.is_floating_point() and name != "mask"]
+held = {name: tensor.detach().clone() for name, tensor in merged.state_dict().items()}
 followed = [name for name in names if "running" in name]
 inner = torch.optim.AdamW(local.parameters(), lr=0.01)
 outer = torch.optim.SGD(
@@ -231,8 +231,8 @@ model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 2))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 model[0].requires_grad_(False)
-for it in model.parameters():
-    it.data.fill_(2.0)  # as what is loaded from a file
+for parameter in model.parameters():
+    parameter.data.fill_(2.0)  # as what is loaded from a file
 for step in range(10):
     optimizer.zero_grad()
     model(torch.ones(3, 4)).sum().backward()

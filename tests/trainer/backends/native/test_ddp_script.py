@@ -172,17 +172,17 @@ def test_ring_worker_gets_torchrun_variables() -> None:
     assert [tuple(e[n] for n in names) for e in each] == [("2", "0", "1", "2"), ("3", "0", "1", "3")]
 
 
-@pytest.mark.parametrize("it", [launch(Role.COORDINATOR), in_server(Role.WORKER), in_server(Role.SERVER)])
-def test_only_ring_workers_get_torchrun_variables(it: Launch) -> None:
-    found = it.to_environment()
+@pytest.mark.parametrize("process", [launch(Role.COORDINATOR), in_server(Role.WORKER), in_server(Role.SERVER)])
+def test_only_ring_workers_get_torchrun_variables(process: Launch) -> None:
+    found = process.to_environment()
     assert all(name.startswith("PACELINE_") for name in found)
-    assert (startup.environment(found) == found) == (it.role is not Role.WORKER)
+    assert (startup.environment(found) == found) == (process.role is not Role.WORKER)
 
 
-@pytest.mark.parametrize("it", [launch(Role.WORKER), in_server(Role.WORKER)])
+@pytest.mark.parametrize("process", [launch(Role.WORKER), in_server(Role.WORKER)])
 @pytest.mark.real_start
 @pytest.mark.sweep
-def test_garbage_collection_pauses_during_torch_import(it: Launch) -> None:
+def test_garbage_collection_pauses_during_torch_import(process: Launch) -> None:
     given = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
     code = """if True:
         import gc, sys
@@ -191,6 +191,6 @@ def test_garbage_collection_pauses_during_torch_import(it: Launch) -> None:
         print(gc.get_stats()[0]["collections"] - before, gc.isenabled(), gc.get_freeze_count() > 10_000)
         print([type(f).__name__ for f in sys.meta_path].count("_Finder"))
     """
-    environment = startup.environment(given | it.to_environment())
+    environment = startup.environment(given | process.to_environment())
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=60)
     assert done.stdout == "0 True True\n0\n", done.stderr

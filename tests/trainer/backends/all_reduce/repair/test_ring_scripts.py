@@ -138,7 +138,7 @@ SCRIPTS = {  # script, where it dies, whether all begin again
         ),
         {"backward 6": None},
     ),
-    "a loader that begins anew by itself": (
+    "a loader that restarts by itself": (
         script(
             "z = next(more)\noptimizer.zero_grad(); mse(model(x + z), y).backward(); dies('backward', steps.made); optimizer.step()",
             ADAM
