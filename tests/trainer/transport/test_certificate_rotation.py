@@ -13,7 +13,7 @@ import pytest
 import torch
 from cryptography import x509
 
-from paceline.launcher.certificates import RunCertificates
+from paceline.launcher.local.certificates import RunCertificates
 from paceline.transport import endpoint
 from paceline.transport.tls_contexts import ServerContext, client_context
 from paceline_core.errors import ProtocolError, Unreachable
@@ -320,7 +320,7 @@ model = torch.nn.Sequential(torch.nn.Linear(40, 60), torch.nn.BatchNorm1d(60), t
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 certificate = pathlib.Path(os.environ["PACELINE_TLS"], "cert.pem")
-SERVERS = {int(it.rpartition(":")[2]) for it in os.environ["PACELINE_SERVERS"].split(",")}
+SERVERS = {int(address.rpartition(":")[2]) for address in os.environ["PACELINE_SERVERS"].split(",")}
 first = before = certificate.read_bytes()
 
 def cut():
