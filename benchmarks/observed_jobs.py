@@ -70,12 +70,13 @@ def analysis_load() -> str:
     with tempfile.TemporaryDirectory(prefix="paceline-bench-") as folder:
         writers = [LogWriter(Path(folder), 0, LogName(rank, RANKS, f"{rank // 8:08x}")) for rank in range(RANKS)]
         analysis = Analysis(Settings(folder, "0" * 8, "bench", 300))
+        start = time.monotonic()
         spent = 0.0
         for tick in range(2, 2 * SECONDS + 2):
             for rank, writer in enumerate(writers):
                 writer.append([Record() if tick % 2 else _step(rank, tick // 2)])
             began = time.process_time()
-            analysis.poll(tick / 2)
+            analysis.poll(start + tick / 2)
             spent += time.process_time() - began
         analysis.finish(1)
         result = json.loads(Path(folder, "result.json").read_text())

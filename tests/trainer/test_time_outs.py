@@ -38,6 +38,7 @@ FIXED = {
     "trainer/paceline/files/bounded_reading.py": "a pipe that a user gave: 30 s",
     "trainer/paceline/launcher/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
     "trainer/paceline/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
+    "trainer/paceline/cli/observe_command.py": "20 s for the summary of a job that has already ended",
     "trainer/paceline/client/kubectl.py": "20 s for an answer of kubectl",
     "trainer/paceline_core/limits.py": "the words themselves",
     "operator/paceline_operator/decisions/completion.py": "servers save within an hour",

@@ -5,6 +5,8 @@ import signal
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
+from paceline.telemetry import json_text
+
 VARIABLE = "PACELINE_OBSERVE"
 # The signals that are meant for the observed command.
 SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
@@ -23,7 +25,7 @@ class Settings:
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that holds these settings."""
-        return {VARIABLE: json.dumps(asdict(self))}
+        return {VARIABLE: json_text.dumps(asdict(self))}
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str]) -> "Settings":
