@@ -69,6 +69,13 @@ def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys
     assert top(tmp_path / f"attempts/1/analysis-{SECOND}", capsys)["phase"] == "Failed"
 
 
+def test_evaluation_after_the_training_leaves_its_findings(tmp_path, capsys):
+    write_ranks(tmp_path, FIRST, [0, 1], 2, slow=1)
+    rank_logs.LogWriter(tmp_path, 1, rank_logs.LogName(0, 1, FIRST)).append([Record(is_last=True)])
+    assert named(analysis(tmp_path).finish(0)) == [([1], 7, 0.4)]
+    assert top(tmp_path, capsys)["phase"] == "Succeeded"
+
+
 def test_result_of_another_program_is_kept(tmp_path, capsys):
     (tmp_path / "result.json").write_text('{"accuracy": 1}')
     publisher.reset(tmp_path)

@@ -97,3 +97,30 @@ def test_zero_and_compiled_steps_count_once_and_the_model_can_be_exported(tmp_pa
     assert "does not know how to trace" not in errors
     assert result(tmp_path)["version"] == 8
     assert '"stage":3' in next(tmp_path.glob("run/attempts/1/*.jsonl")).read_text()
+
+
+TWO_OPTIMIZERS = """
+join()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+optimizers = [torch.optim.SGD([each]) for each in model.parameters()]
+for _ in range(4):
+    model(torch.ones(2)).sum().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+"""
+CLOSURE_AFTER_A_DISCARDED_MODEL = """
+torch.nn.Linear(2, 2)(torch.ones(2))
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters())
+for _ in range(4):
+    optimizer.step(closure=lambda: model(torch.ones(2)).sum().backward())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text", [TWO_OPTIMIZERS, CLOSURE_AFTER_A_DISCARDED_MODEL], ids=["two optimizers", "closure"])
+def test_each_iteration_is_one_step_with_a_forward_pass(tmp_path, text):
+    observe(tmp_path, *script(tmp_path, text))
+    (worker,) = result(tmp_path)["workers"]
+    assert worker["step"] == 4
+    assert worker["phases"]["forward"] > 0

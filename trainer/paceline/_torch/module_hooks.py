@@ -52,22 +52,25 @@ class FirstTrainedModule:
     """A search for the model: the first module with trainable parameters that is called with gradients enabled."""
 
     def __init__(self) -> None:
-        self._found: torch.nn.Module | None = None
+        self._found: weakref.ref[torch.nn.Module] | None = None
         # This hook is gone before a compiled module runs, so torch's warning would only mislead.
         warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
+        self._search()
+
+    def _search(self, *_: Any) -> None:
         self._handle = torch.nn.modules.module.register_module_forward_pre_hook(never_compiled(self._called))
 
     def take(self) -> torch.nn.Module | None:
         """End the search, whose hook runs for every module, and hand over its result."""
-        self._handle.remove()
-        found = self._found
+        found = None if self._found is None else self._found()
         self._found = None
+        self._handle.remove()
         return found
 
     @fail_safe("forward passes")
     def _called(self, module: torch.nn.Module, _: Any) -> None:
         if torch.is_grad_enabled() and any(parameter.requires_grad for parameter in module.parameters()):
-            self._found = module
+            self._found = weakref.ref(module, self._search)  # A script may try a model, and discard it.
             self._handle.remove()
 
 

@@ -39,6 +39,7 @@ class Analysis:
         self._settings = settings
         self._folder = Path(settings.folder)
         self._attempt: Attempt | None = None
+        self._trained: Attempt | None = None  # The latest earlier attempt that made steps.
         self._started = time.time()
         self._early_until = 0.0
         self._publish_at = 0.0
@@ -67,6 +68,9 @@ class Analysis:
             if self._attempt.has_ended or (pause and exit_code) or time.monotonic() > deadline:
                 is_interrupted = exit_code - 128 in (signal.SIGINT, signal.SIGTERM)
                 outcome = "Interrupted" if is_interrupted else "Failed" if exit_code else "Succeeded"
+                if self._trained is not None and not (exit_code or self._attempt.has_steps):
+                    self._attempt.finish(outcome, None)
+                    return self._trained.finish(outcome, exit_code)  # The last program has only evaluated.
                 return self._attempt.finish(outcome, exit_code)
             time.sleep(min(pause, EARLY_PERIOD))
 
@@ -80,6 +84,7 @@ class Analysis:
                 continue
             if self._attempt is not None:
                 self._attempt.read(now, is_ending=True)
+                self._trained = self._attempt if self._attempt.has_steps else self._trained
                 if self._attempt.finish("Restarted", None):
                     publisher.reset(self._folder)
                 self.metrics.registry.unregister(self._attempt.metrics)

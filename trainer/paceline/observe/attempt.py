@@ -60,6 +60,11 @@ class Attempt:
         """Return True if no further record is expected."""
         return self.job is None or self.job.ended >= self._readers.keys()
 
+    @property
+    def has_steps(self) -> bool:
+        """Return True if this observer has analyzed any step."""
+        return self.job is not None and self.job.measured.version > 0
+
     def read(self, now: float, is_ending: bool = False) -> bool:
         """Read some of the new records, and return True if there are more. Raises OSError."""
         if self._waits_until is None and self.job is None and self._settings.metrics_port is None:
@@ -112,6 +117,8 @@ class Attempt:
                 self._warn(f"{reader.path} ends within a record, so that rank's last steps are missing")
         if exit_code == 0 and (running := sorted(self._readers.keys() - job.ended)):
             self._warn(f"{stacks.names(running)} reported no end, so the last steps may be missing")
+        if exit_code == 0 and not self.has_steps:
+            self._warn("no step was measured, because no torch.optim optimizer updated the DDP model's own parameters")
         job.measured.end()
         files = self._files(job, is_finished=True)
         status = files[STATUS]

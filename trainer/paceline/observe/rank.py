@@ -122,7 +122,8 @@ class ObservedRank:
     def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
         steps, _ = self._reporter.take(everything=True)
         worker, sampled = self._reporter.take_details(is_last)
-        _, idle = watch.poll(thread_to_show(training_thread), True, self._optimizer_calls)
+        other_work = self._optimizer_calls, self._observer.clock.last_evaluation
+        _, idle = watch.poll(thread_to_show(training_thread), True, other_work)
         yield Record(steps[:RECORD_STEPS], worker, sampled, idle, self._software if worker else None)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])

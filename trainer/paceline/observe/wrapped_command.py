@@ -46,6 +46,7 @@ class WrappedCommand:
         if (witness := self._witness) is not None:
             with suppress(subprocess.TimeoutExpired):
                 witness.wait(WITNESS_SECONDS)
+                self._witness = None  # Another signal may interrupt this handler.
                 witness.communicate()
                 self._witness = _start_witness()
                 return

@@ -125,7 +125,7 @@ class PhaseClock:
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
         self.last_forward: float | None = None  # When a model was last called with gradients enabled.
-        self._last_evaluation = 0.0
+        self.last_evaluation = 0.0
         self.reduces_in_backward = False  # As FSDP does, which also waits there for weights.
         # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
         self.waited = 0.0
@@ -172,11 +172,11 @@ class PhaseClock:
 
     def evaluation_called(self) -> None:
         """Record that a model is called with gradients disabled."""
-        self._last_evaluation = time.perf_counter()
+        self.last_evaluation = time.perf_counter()
 
     def has_only_evaluated(self, since: float) -> bool:
         """Return True if models were called after this time.perf_counter value, but never with gradients enabled."""
-        return self._last_evaluation > since > (self.last_forward or 0.0)
+        return self.last_evaluation > since > (self.last_forward or 0.0)
 
     def disown_data(self, since: float) -> None:
         """Count the data phase that started at `since` as the script's own work, because it fed an evaluation."""

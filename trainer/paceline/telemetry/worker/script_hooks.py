@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -62,11 +62,12 @@ class ScriptHooks:
         self._device = torch.device("cpu")
         self._waiting: Waiting | None = None  # None until measuring starts.
         self._loaders: TimedLoaders | None = None
-        self._calls = OptimizerCalls(())
+        self._calls = OptimizerCalls(TrainedModel())
         self._uses_ddp = False
         self._times_backward = autograd.can_time_backward()
         self._is_in_backward = False
         self._counts = False  # The running call of an optimizer ends a step.
+        self._starts_late = False
         self._first_module = FirstTrainedModule()
         self._step_hooks = on_any_step(self._before_step, self._after_step)
 
@@ -92,7 +93,7 @@ class ScriptHooks:
         self._first_module.take()
         self._process = os.getpid()
         self._uses_ddp = model.wrapper is not None
-        self._calls = OptimizerCalls(model.parameters)
+        self._calls = OptimizerCalls(model)
         self._clock.follow_thread()
         module = torch.nn.Module() if model.module is None else model.module
         # An offloaded optimizer holds copies on the CPU, so the model's own device counts too.
@@ -139,7 +140,13 @@ class ScriptHooks:
             self._clock.gradients_reduced()
 
     @fail_safe("steps")
-    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        # Lightning calls the model only within the closure, so it cannot be found before the first step has ended.
+        self._starts_late = self._waiting is None and any(map(callable, (*arguments[1:], *keywords.values())))
+        if not self._starts_late:
+            self._begin_step(optimizer)
+
+    def _begin_step(self, optimizer: Optimizer) -> None:
         if not self._is_measured():
             return
         if self._waiting is None:
@@ -149,7 +156,7 @@ class ScriptHooks:
                 return
             self.start(TrainedModel(self._first_module.take(), parameters))
         assert self._waiting is not None, "measuring has started"
-        updates_model, self._counts = self._calls.add(optimizer)
+        updates_model, self._counts = self._calls.add(optimizer, self._clock.last_gradient is not None)
         if updates_model:
             self._waiting.script_ended()
         self._listener.step_begins(optimizer, self._counts)
@@ -157,7 +164,9 @@ class ScriptHooks:
             self._clock.enter("apply")
 
     @fail_safe("steps")
-    def _after_step(self, *_: Any) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._starts_late:
+            self._begin_step(optimizer)
         if self.waits is None or self._loaders is None or not self._is_measured():
             return
         self.waits.step_ended()
@@ -174,14 +183,22 @@ class ScriptHooks:
 
 
 class OptimizerCalls:
-    """A record of the optimizers' calls. ZeRO makes one for each group of parameters, and only the first counts."""
+    """A record of the optimizers' calls. If several update parts of the model in one step, only the first counts.
 
-    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
-        self._parameters = set(map(id, parameters))
+    ZeRO makes one call for each group of parameters, and a script may divide its model between Muon and AdamW.
+    """
+
+    def __init__(self, model: TrainedModel) -> None:
+        # A weak reference to a parameter would break torch.utils.swap_tensors.
+        self._parameters = set(map(id, model.parameters))
+        if model.module is not None:
+            finalize(model.module, self._parameters.clear)  # The next model may get the same ids.
+        self._counted = 0  # The id of the optimizer that ended the latest step.
+        self._sees_gradients = model.wrapper is not None
         # For an optimizer of the model: the first parameter of the calls that count, and that of its latest call.
         self._firsts = WeakKeyDictionary[Optimizer, tuple[int, int] | None]()
 
-    def add(self, optimizer: Optimizer) -> tuple[bool, bool]:
+    def add(self, optimizer: Optimizer, has_new_gradients: bool) -> tuple[bool, bool]:
         """Return whether this call updates the model, and whether it ends a step."""
         first = next((id(each) for group in optimizer.param_groups for each in group["params"]), 0)
         if optimizer not in self._firsts:
@@ -191,6 +208,9 @@ class OptimizerCalls:
             return False, False
         counts = first in known  # If it is the same twice in a row, the script has replaced the parameter.
         self._firsts[optimizer] = first if counts else known[0], first
+        if self._sees_gradients and not has_new_gradients and self._counted not in (0, id(optimizer)):
+            return True, False
+        self._counted = id(optimizer)
         return True, counts
 
 
