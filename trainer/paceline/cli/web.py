@@ -51,7 +51,7 @@ def _render(source: ObservedRun) -> Html | None:
         return None
     steps = steps_csv.read(run.folder, len(status.workers), rounds=True)
     spec = spec_of(len(status.workers))
-    return Html(live.page(spec, status, Drawn(steps, (), 0.0), (), run.code(), snapshot.message), rendering.policy())
+    return Html(live.page(spec, status, Drawn(steps, (), None), (), run.code(), snapshot.message), rendering.policy())
 
 
 def _forward(source: ClusterTraining) -> None:

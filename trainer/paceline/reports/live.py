@@ -89,7 +89,7 @@ def _newest(worker: WorkerAnswer) -> WorkerSteps:
     )
 
 
-def _headline(status: Status, quiet: float) -> list[str]:
+def _headline(status: Status, quiet: float | None) -> list[str]:
     sentences = [formatting.missing(status) or formatting.phase(status)]
     gone = [w.name for w in status.workers if w.away or w.state == "lost"]
     if gone:
@@ -99,7 +99,7 @@ def _headline(status: Status, quiet: float) -> list[str]:
         f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
     ]
     if status.is_stalled:
-        sentences.append(f"no update for {formatting.duration(quiet)}" if quiet else "no update in the last seconds")
+        sentences.append("no recent update" if quiet is None else f"no update for {formatting.duration(quiet)}")
     if not (status.version or status.missing or status.finished):
         sentences.append("no update yet")
     if status.version and len(sentences) == 1:

@@ -30,7 +30,7 @@ class Drawn:
 
     curves: StepCurves
     reported: Sequence[str]
-    quiet_seconds: float
+    quiet_seconds: float | None  # None if it is not known.
 
 
 class StepHistory:
