@@ -49,6 +49,7 @@ class Publisher:
     def close(self) -> None:
         """Close steps.csv."""
         self._steps.close()
+        self._steps = StepLog(None)
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
