@@ -1,4 +1,4 @@
-"""What measuring costs: blocks of steps with all of it take turns, in one run, with blocks that have it taken out.
+"""Measure the overhead of telemetry, by alternating blocks of steps with and without it in one run.
 
 It measures at the rates that apply after a training's first minute. Each measured block contains one report.
 """

@@ -1,4 +1,4 @@
-"""What `paceline observe` and `paceline run` cost an unmodified DDP or FSDP2 script, after its first minute.
+"""Measure the overhead of `paceline observe` and `paceline run` for DDP and FSDP2 scripts, after their first minute.
 
 A shared machine's speed drifts by more than the effect. So the jobs are alive together, and take turns of a few steps.
 Background threads and other processes slow down all jobs alike, so their CPU time is reported separately.

@@ -1,4 +1,4 @@
-"""What one `paceline observe` command, an *observer*, passes to its ranks and to its analysis."""
+"""The settings that one `paceline observe` command, an *observer*, passes to its ranks and to its analysis."""
 
 import json
 import signal
