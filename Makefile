@@ -9,9 +9,8 @@ RUNNABLE := $(or $(wildcard $(READY)),$(VENV)/.runnable)
 # The tested versions. `make CONSTRAINTS= ...` installs the latest instead.
 CONSTRAINTS := .ci/constraints.txt
 PINS = $(addprefix --constraint ,$(CONSTRAINTS))
-LOWEST_TORCH := 2.8.0
-# Tests of what that version lacks: an optimizer, a state of SWALR without functions, devices written in Python, and a
-# separate timeout for connecting.
+# Tests of what the lowest PyTorch lacks: an optimizer, a state of SWALR without functions, devices written in Python,
+# and a separate timeout for connecting.
 LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
@@ -94,11 +93,14 @@ sweep-local: $(READY) ## the sweep without a cluster; PART="tests/core ..." sele
 sweep-cluster: $(READY) ## the sweep's tests with a real cluster (needs root)
 	@$(SWEEP); tests/cluster/run sweep
 
-test-lowest: ## `make test` on the lowest supported PyTorch, in an environment of its own
+# The versions also act as overrides, because the operator's Kubernetes client asks for a newer pydantic than users need.
+test-lowest: LOWEST := build/lowest-versions.txt
+test-lowest: ## `make test` on the lowest versions that pyproject.toml admits, in an environment of its own
 	@mkdir -p build
-	@sed 's/^torch==.*/torch==$(LOWEST_TORCH)/' .ci/constraints.txt >build/lowest-constraints.txt
-	@PYTEST_ADDOPTS='-k "not ($(LOWEST_LACKS))"' \
-		$(MAKE) --no-print-directory test VENV=build/venv-lowest CONSTRAINTS=build/lowest-constraints.txt
+	@sed -n '/^dependencies/,/^dev = /p' pyproject.toml | grep -oE '[a-z0-9-]+>=[0-9.]+' | sed 's/>=/==/' | sort -u >$(LOWEST)
+	@echo numpy==1.26.4 >>$(LOWEST)
+	@UV_OVERRIDE=$(LOWEST) $(MAKE) --no-print-directory build/venv-lowest/.ready VENV=build/venv-lowest CONSTRAINTS=$(LOWEST)
+	@PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -k 'not ($(LOWEST_LACKS))'" $(MAKE) --no-print-directory test VENV=build/venv-lowest
 
 bench: $(READY) ## measure against baselines; writes build/benchmarks/ (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks
