@@ -14,6 +14,8 @@ All dashboards need the recording rules (charts/paceline/rules/paceline.yaml).
 
 *No data.* An empty panel says when it would have data: only in some modes (`Presence.modes`), only on GPUs, or only
 after a failure.
+
+Dashboards are plain data so that tests can do that. Grafana's SDK only validates them.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,8 @@
-"""Reconcile one training: observe, decide, persist or act, then write the status once and post events."""
+"""Reconcile one training: observe, decide, persist or act, then write the status once and post events.
+
+Decisions come from the cache, so an idle training costs no requests. Failing or restarting a training cannot be undone,
+so the operator first confirms those by reading the API server.
+"""
 
 import asyncio
 import logging

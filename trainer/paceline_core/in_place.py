@@ -3,6 +3,10 @@
 Orders arrive in a file, which only somebody who may edit the pod can change. Reports go the other way, as lines of
 JSON over a *link*: a TCP connection that the operator opens, and on which it first sends the pod's ID. A link carries
 no orders. Either side may be the newer one, so both ignore fields that they do not know.
+
+An order is a pod annotation, which needs no key and survives the operator. Reports bypass the API server, or every pod
+would need a service account token. A container restart by the kubelet would need neither, but it backs off for up to
+five minutes, and an older trainer would restart into the attempt that has failed.
 """
 
 from collections.abc import Mapping

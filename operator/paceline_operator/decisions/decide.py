@@ -4,6 +4,9 @@ Pure: the time is an argument, and nothing is read or written here.
 
 A decision either changes the state or acts on the unchanged state, never both. A failure is therefore counted once, and
 an operator restart between the two steps is harmless.
+
+Scaling starts a new attempt, because the world size determines the data plan, the certificates and whatever the script
+has computed from it.
 """
 
 from dataclasses import replace

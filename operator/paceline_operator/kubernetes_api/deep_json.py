@@ -3,6 +3,8 @@
 No schema bounds `metadata.managedFields`. The API server stores up to 10,000 levels of it and includes them in every
 list and watch of that kind, which Python's decoder then fails to read (RecursionError). The operator never uses
 anything that deep.
+
+kopf accepts no custom decoder, so Python's default one is replaced.
 """
 
 import json

@@ -2,6 +2,8 @@
 
 kopf watches only the trainings. It keeps a queue and a task per object, and reads all pending events before it yields.
 For ten thousand pods that would take a quarter of the operator's time and block the event loop for seconds.
+
+Secrets are not watched, because permission to list them exposes them all.
 """
 
 import asyncio

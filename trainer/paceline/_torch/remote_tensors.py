@@ -1,6 +1,9 @@
 """Tensor subclasses without memory: the weight of a table on the servers, and rows that are on their way.
 
 torch.compile breaks its graph at a lookup. `torch.compiler.disable` would import the compiler with this module.
+
+The weight is replaced and not the module, so that subclasses of the embedding modules and functional calls work. Every
+other operator passes through the subclass too, so a use that cannot work is refused.
 """
 
 import copy

@@ -2,6 +2,9 @@
 
 Some writers (`.data`, batch norm, C++ and Triton kernels) do not increment a tensor's version counter, so a few evenly
 spread elements are also compared, bit by bit.
+
+A full checksum would add a pass over memory to every step. In return, the first write through `.data` goes unnoticed if
+it changes none of the sampled elements.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence

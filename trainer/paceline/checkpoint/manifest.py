@@ -16,6 +16,8 @@ The manifest's first member is the SHA-256 of its stored bytes without that line
 To change what is stored, increase FORMAT and add a reader to READERS. Keep the earlier readers, and give a new field of
 `Manifest` a default for them. Every format must remain a JSON object with an integer `format`, within MAX_BYTES and
 MAX_VALUES: that is how an older release tells a newer checkpoint from a corrupt one.
+
+A higher format stops a resume, because falling back to an older checkpoint would silently discard training.
 """
 
 import hashlib

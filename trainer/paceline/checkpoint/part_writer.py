@@ -2,6 +2,10 @@
 
 A parameter server writes its shard, and an all-reduce worker writes its share of the replicated state. The result,
 success or failure, is reported to the process that writes the manifest.
+
+torch.distributed.checkpoint does not write the parts. By default it pickles its metadata, so loading can run code. Its
+writers also coordinate through collectives, while servers belong to no process group and a ring may lose a member
+during a save.
 """
 
 import logging

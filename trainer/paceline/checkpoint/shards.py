@@ -7,6 +7,8 @@
     shard-2.0.json                     the index: every tensor of the group, and the chunk of it that these files hold
 
 The indexes are small, so a worker reads only those tensor files that it needs, and with the same layout only its own.
+
+Each worker plans alone. The owner of a replicated chunk follows from the tensor's index, so no plan is exchanged.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

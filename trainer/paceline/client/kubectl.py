@@ -1,4 +1,7 @@
-"""Query the Kubernetes API through the user's kubectl, which supplies the cluster address and authentication."""
+"""Query the Kubernetes API through the user's kubectl, which supplies the cluster address and authentication.
+
+kubectl brings every provider's authentication, and keeps a Kubernetes client out of the trainer.
+"""
 
 import os
 import re

@@ -3,6 +3,8 @@
 An optimizer's tables that have the same width, dtype and parameter group form a *bank*, so that one operation serves
 them all. A bank numbers its tables' rows consecutively, and each table starts a new *stripe* of 256 rows. Stripe `s`
 belongs to server `s % servers`, which spreads the frequent ids of a sorted vocabulary over all servers.
+
+Dealing out single rows would need a seed for each, or every server would have to generate the whole table.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Defer loading torch's compiler until it is used, which saves 150 MiB and 1 to 2 s of CPU (docs/architecture.md).
+"""Defer loading torch's compiler until it is used, which saves 150 MiB and 1 to 2 s of CPU.
 
 torch imports torch._dynamo when the first optimizer is created and in torch.manual_seed, only to mark functions as not
 to be compiled. This module installs an empty placeholder instead. The real contents are loaded on the first use that

@@ -1,4 +1,7 @@
-"""A channel is one connection that carries frames. It is blocking, and used by one thread at a time."""
+"""A channel is one connection that carries frames. It is blocking, and used by one thread at a time.
+
+The kernel sends the heartbeats, as TCP keepalive, because a Python thread cannot while the script holds the GIL.
+"""
 
 import errno
 import os

@@ -1,6 +1,9 @@
 """The table of connection kinds: which role may open each, and which frames the opener may send on it.
 
 Anything else closes that connection and has no other effect. Each frame must come from the process that sent HELLO.
+
+Gradients, reports, store requests and a server's own messages use separate connections, so that a small message never
+waits behind a tensor.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""The kernel's view of a TCP connection's sending side. It is available only on Linux."""
+"""The kernel's view of a TCP connection's sending side. It is available only on Linux.
+
+Send time comes from the kernel, because a socket accepts bytes long before they leave the machine.
+"""
 
 import socket
 import struct

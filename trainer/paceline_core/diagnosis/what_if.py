@@ -2,6 +2,8 @@
 
 In the ideal step no worker waits for data or for the garbage collector, all stages and inputs are equally large, and
 every worker is as fast as the healthy ones. A worker is *late* by how much longer its own work took than that.
+
+The losses of steps add up, so the whole run needs no more memory than a window of it.
 """
 
 import operator

@@ -1,4 +1,8 @@
-"""Read and write the Workloads of queued trainings."""
+"""Read and write the Workloads of queued trainings.
+
+The operator owns the Workload, because Kueue's pod groups would deadlock: Kueue keeps a failed pod until its
+replacement exists, and the replacement needs that pod's name.
+"""
 
 import asyncio
 import time

@@ -5,6 +5,9 @@ after which to ask next, and all workers get the same answer as the first. No ot
 Optimizers that step after one backward pass need no other worker, so a worker can be several answers ahead.
 
 A worker that waits to join the ring is admitted in the same way, after a step that all agree on.
+
+Workers ask, because a flag in the reduction would make the CPU wait for the GPU at every step, and a notification could
+reach one worker too late.
 """
 
 import threading

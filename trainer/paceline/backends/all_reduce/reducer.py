@@ -9,6 +9,9 @@ saves memory; `BucketPolicy` decides.
 
 A worker's gradient is always the common part plus its own contribution since the last reduction. Averaging is therefore
 correct after several backward passes, after no_sync(), and for gradients that are set by hand.
+
+A wrapper around the model would miss calls such as `model.loss(x)` and layers that are unfrozen later, and would break
+`isinstance`. Each bucket flags which parameters have gradients, so there is no `find_unused_parameters`.
 """
 
 import weakref

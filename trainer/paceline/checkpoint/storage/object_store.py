@@ -1,6 +1,8 @@
 """An object store client with retries, timeouts and readable errors.
 
 Credentials come from the environment or the machine's own account, never from a manifest. The library renews them.
+
+obstore is one small package for three stores, and has the conditional puts that fsspec's common interface lacks.
 """
 
 import logging

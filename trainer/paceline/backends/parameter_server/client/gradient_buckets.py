@@ -4,6 +4,8 @@ An early bucket is speculative: clipping, unscaling or another backward pass may
 Their identity, version counter and a hash of their memory are therefore compared at the step; the counter alone misses
 GradScaler's kernel and writes through `.grad.data`. If one has changed, all buckets are sent again before the commit,
 and later steps send nothing early. Gradients on an accelerator are copied and checked by DeviceGradients.
+
+The hash is xxhash, which is faster than CRC32 and more reliable than a sum.
 """
 
 import threading

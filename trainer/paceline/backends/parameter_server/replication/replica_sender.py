@@ -1,4 +1,8 @@
-"""Send each update of this server's shard to its replica on the next server, before it is applied here."""
+"""Send each update of this server's shard to its replica on the next server, before it is applied here.
+
+Gradients are sent, and not results. With Adam, the results are three times larger. They would also arrive after the
+update, so a loss could leave shards at different versions with no way back.
+"""
 
 import logging
 import threading

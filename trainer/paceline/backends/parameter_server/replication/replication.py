@@ -1,4 +1,8 @@
-"""One server's part in replicating shards, and in saving a lost server's shard."""
+"""One server's part in replicating shards, and in saving a lost server's shard.
+
+A lost server still causes a full restart, which reuses the resume path. Joining in place would save only startup time,
+and would have to move the update order, membership and every connection to a new process.
+"""
 
 import logging
 import time

@@ -2,6 +2,8 @@
 
 If other workers update in the meantime, only the elements that differ from those values count as changes. All other
 elements keep their current values.
+
+Changes between steps are applied and not refused, because loading a state dict after `distribute` is normal.
 """
 
 from collections.abc import Collection, Mapping

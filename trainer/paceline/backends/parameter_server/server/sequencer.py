@@ -2,6 +2,8 @@
 
 A push reaches the state machine only after every shard has received it completely. It is therefore applied on all
 shards or on none, its staleness is the same everywhere, and a worker that dies while sending leaves no trace.
+
+Each optimizer has its own update order. A shared order would make a GAN's optimizers wait for each other.
 """
 
 import csv

@@ -1,4 +1,7 @@
-"""Save and restore a server's embedding tables without a second copy in memory."""
+"""Save and restore a server's embedding tables without a second copy in memory.
+
+Updates pause meanwhile. Copy-on-write would need up to a second copy, for which a server may have no room.
+"""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
