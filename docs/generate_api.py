@@ -18,17 +18,12 @@ INTEGRATIONS = FOLDER.parent / "trainer/paceline/integrations"
 GENERATED = "`make docs` generates this page from the docstrings; do not edit it."
 API_HEAD = f"""# Python API
 
-Everything that `paceline` exports. {GENERATED}
-For guides, see [Writing training scripts](scripts.md) and [Trainer, Accelerate and Lightning](frameworks.md).
-The [integrations](api-integrations.md) and the [cluster client](api-client.md) have their own pages."""
+Everything that `paceline` and its [integrations](#integrations) export. {GENERATED}
+The [cluster client](api-client.md) has its own page."""
 CLIENT_HEAD = f"""# Client API
 
 Everything that `paceline.client` exports. {GENERATED}
 For a guide, see [Submitting a script](submit.md)."""
-INTEGRATIONS_HEAD = f"""# Integrations API
-
-The classes in `paceline.integrations`. {GENERATED}
-Their methods are those of their base classes. For a guide, see [Trainer, Accelerate and Lightning](frameworks.md)."""
 SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):\n", re.MULTILINE)
 LISTS = ("Args", "Attributes", "Raises")
 
@@ -100,24 +95,31 @@ def group(name: str) -> str:
 def api_page() -> Iterator[str]:
     """Yield the parts of the page about `paceline`."""
     yield API_HEAD
-    for heading in ("Functions", "Classes", "Exceptions"):
+    for heading in ("Functions", "Classes"):
         if names := [name for name in sorted(paceline.__all__) if group(name) == heading]:
             yield f"## {heading}"
             yield from map(api_entry, names)
+    yield "## Exceptions"
+    errors = [getattr(paceline, name) for name in sorted(paceline.__all__) if group(name) == "Exceptions"]
+    yield "\n".join(f"* `{kind.__name__}{bases(kind)}`: {markdown(kind.__name__, kind.__doc__)}" for kind in errors)
     yield "## Optimizers"
     for name in paceline.optim.__all__:
         kind = getattr(paceline.optim, name)
         yield entry(f"### {name}", f"class paceline.optim.{name}{signature(kind)}", kind.__doc__)
+    yield from integrations()
 
 
 def members(kind: type) -> Iterator[str]:
-    """Yield a table of a class's public properties, and then an entry for each of its public methods."""
+    """Yield a list of a class's public properties, and then an entry for each of its public methods."""
     fields = {field.name for field in dataclasses.fields(kind)} if dataclasses.is_dataclass(kind) else set()
     public = {name: getattr(kind, name) for name in vars(kind) if not name.startswith("_") and name not in fields}
     properties = {name: member for name, member in public.items() if isinstance(member, property)}
     if properties:
-        rows = (f"| `{name}` | {markdown(name, member.__doc__)} |" for name, member in properties.items())
-        yield "\n".join(["| Property | Description |", "|---|---|", *rows])
+        yield "**Properties:**"
+        yield "\n".join(
+            f"* `{name}`: {markdown(name, member.__doc__).removeprefix('Return ')}"
+            for name, member in properties.items()
+        )
     for name, member in public.items():
         if inspect.isroutine(member):
             qualified = f"{kind.__name__}.{name}"
@@ -144,18 +146,18 @@ def exported_classes(file: Path) -> Iterator[ast.ClassDef]:
             yield from (classes[name] for name in sorted(ast.literal_eval(node.value), key=list(classes).index))
 
 
-def integrations_page() -> Iterator[str]:
-    """Yield the parts of the page about `paceline.integrations`."""
-    yield INTEGRATIONS_HEAD
+def integrations() -> Iterator[str]:
+    """Yield the parts of the section about `paceline.integrations`."""
+    yield "## Integrations"
     for file in sorted(INTEGRATIONS.glob("*.py")):
         for node in exported_classes(file):
             declaration = f"class paceline.integrations.{file.stem}.{node.name}"
-            yield entry(f"## {node.name}", declaration, ast.get_docstring(node))
+            yield entry(f"### {node.name}", declaration, ast.get_docstring(node))
 
 
 def main() -> int:
     """Write the pages, or check them."""
-    pages = {"api.md": api_page, "api-client.md": client_page, "api-integrations.md": integrations_page}
+    pages = {"api.md": api_page, "api-client.md": client_page}
     code = 0
     for name, page in pages.items():
         target = FOLDER / name

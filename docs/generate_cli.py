@@ -15,10 +15,10 @@ HEAD = """# Command line
 
 `make docs` generates this page from the parser of the `paceline` command; do not edit it.
 The exit code is 0 on success, 1 if the training failed, 2 for invalid input and 130 after an interrupt.
-`paceline observe` exits as its command does.
-
-In the commands that reach a cluster, `-n` (`--namespace`) and `--context` default to kubectl's current ones."""
-CLUSTER_OPTIONS = {"namespace": "[-n NAMESPACE]", "context": "[--context NAME]"}
+`paceline observe` exits as its command does."""
+CLUSTER_OPTIONS = {"namespace", "context"}
+CLUSTER_NOTE = """These commands reach a cluster, and take `-n NAMESPACE` (`--namespace`) and `--context NAME`, which
+default to kubectl's current ones: {}."""
 
 
 def syntax(action: argparse.Action) -> str:
@@ -31,29 +31,56 @@ def syntax(action: argparse.Action) -> str:
     return flags if action.nargs == 0 else f"{flags} {value}"
 
 
-def commands(parser: argparse.ArgumentParser, name: str, summary: str) -> Iterator[str]:
-    """Yield the paragraphs that describe a command, or each of its subcommands."""
+def commands(
+    parser: argparse.ArgumentParser, name: str, summary: str
+) -> Iterator[tuple[str, str, argparse.ArgumentParser]]:
+    """Yield the name, summary and parser of a command, or of each of its subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             summaries = {choice.dest: choice.help or "" for choice in action._choices_actions}
             for word, subparser in action.choices.items():
-                yield from commands(subparser, f"{name} {word}", summaries.get(word, ""))
+                yield from commands(subparser, f"{name} {word}".strip(), summaries.get(word, ""))
             return
-    arguments = [action for action in parser._actions if action.dest != "help" and action.help != argparse.SUPPRESS]
-    positionals = [syntax(action) for action in arguments if not action.option_strings]
-    cluster = [CLUSTER_OPTIONS[action.dest] for action in arguments if action.dest in CLUSTER_OPTIONS]
-    arguments = [action for action in arguments if action.dest not in CLUSTER_OPTIONS]
-    yield f"## {name}"
-    needs = f" Needs the extra `{extra}`." if (extra := parser.get_default("extra")) else ""
-    yield f"`{' '.join([name, *positionals, *cluster])}`: {summary.rstrip('.')}.{needs}"
-    described = [f"* `{syntax(action)}`: {action.help % vars(action)}" for action in arguments if action.help]
-    if described:
-        yield "\n".join(described)
+    yield name, summary, parser
+
+
+def argument_list(name: str, arguments: list[argparse.Action], first_uses: dict[str, str]) -> Iterator[str]:
+    """Yield a command's list items. `first_uses` records the command under which each item is printed."""
+    shared: dict[str, list[str]] = {}
+    for action in arguments:
+        if not action.help:
+            continue
+        item = f"* `{syntax(action)}`: {action.help % vars(action)}"
+        first = first_uses.setdefault(item, name)
+        if first == name:
+            yield item
+        else:
+            shared.setdefault(first, []).append(f"`{(action.option_strings or [syntax(action)])[-1]}`")
+    for first, names in shared.items():
+        yield f"* {', '.join(names)}: as for [`{first}`](#paceline-{first.replace(' ', '-')})"
+
+
+def page() -> Iterator[str]:
+    """Yield the paragraphs of the page."""
+    found = list(commands(_parser(), "", ""))
+    in_cluster = [name for name, _, parser in found if any(each.dest in CLUSTER_OPTIONS for each in parser._actions)]
+    yield HEAD
+    yield CLUSTER_NOTE.format(", ".join(f"`{name}`" for name in in_cluster))
+    first_uses: dict[str, str] = {}
+    left_out = {"help", *CLUSTER_OPTIONS}
+    for name, summary, parser in found:
+        arguments = [each for each in parser._actions if each.dest not in left_out and each.help != argparse.SUPPRESS]
+        positionals = [syntax(action) for action in arguments if not action.option_strings]
+        yield f"## paceline {name}"
+        needs = f" Needs the extra `{extra}`." if (extra := parser.get_default("extra")) else ""
+        yield f"`{' '.join(['paceline', name, *positionals])}`: {summary.rstrip('.')}.{needs}"
+        if items := "\n".join(argument_list(name, arguments, first_uses)):
+            yield items
 
 
 def main() -> int:
     """Write the page, or check it."""
-    text = "\n\n".join([HEAD, *commands(_parser(), "paceline", "")]) + "\n"
+    text = "\n\n".join(page()) + "\n"
     if "--check" not in sys.argv:
         TARGET.write_text(text)
         return 0

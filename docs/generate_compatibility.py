@@ -23,8 +23,6 @@ workers, early stopping with the best weights, and saving for inference. A refus
 
 {}
 
-See also [what happens to a lost worker](scripts.md#what-each-kind-of-script-gets).
-
 ## Reading the results
 
 Each entry below is a script that the tests run alone and on two workers in every mode.
@@ -61,16 +59,18 @@ def page() -> Iterator[str]:
 
 
 def _subject(rows: Sequence[Row]) -> Iterator[str]:
-    """Yield a list of the scripts that need no comment, and a table of the others."""
+    """Yield a list of the scripts that need no comment, and a table in which those with equal results share a row."""
     plain = [row for row in rows if not row.note and all(_outcome(row, mode) == "same" for mode in MODES)]
     if plain:
         yield "\nThe **same** in every mode:\n\n"
         yield from (f"* {row.title or row.name}\n" for row in plain)
     if others := [row for row in rows if row not in plain]:
         yield f"\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
+        alike: dict[str, list[str]] = {}
         for row in others:
-            name = (row.title or row.name).replace("|", "\\|")
-            yield f"| {name} | {' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note} |\n"
+            cells = f"{' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note}"
+            alike.setdefault(cells, []).append((row.title or row.name).replace("|", "\\|"))
+        yield from (f"| {'; '.join(names)} | {cells} |\n" for cells, names in alike.items())
 
 
 def _combinations() -> Iterator[str]:
