@@ -2,6 +2,9 @@
 
 A *group* is the samples of one batch on every worker. The new order is a permutation of the sampler's, and draws no
 random numbers, so it is sharded, skipped and resharded like any other.
+
+If `lengths` is added within an epoch, or the batch size or the number of workers changes, full balance starts with the
+next epoch.
 """
 
 import hashlib
