@@ -1,4 +1,8 @@
-"""CPU seconds that both ends together spend on a gigabyte over loopback, beside the floors: bare sockets and the cipher."""
+"""CPU seconds that both ends together spend on a gigabyte over loopback, beside the floors: bare sockets and the cipher.
+
+TLS costs more than its cipher, because OpenSSL copies and sends each 16 KiB record separately. Batching the system
+calls in Python gains nothing.
+"""
 
 import multiprocessing
 import os

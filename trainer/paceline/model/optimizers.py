@@ -1,7 +1,7 @@
 """The optimizers that a parameter server can rebuild from their settings.
 
 Custom optimizers are imported from an allowlist, because unpickling one would run whatever a worker sends. Servers
-never turn on fused kernels by themselves, because fused AdamW rounds differently from the default one.
+use no fused kernels, because fused AdamW rounds differently from the default one.
 """
 
 import importlib

@@ -6,6 +6,8 @@ tensor, so every kernel sees what it would see in a single process.
 
 Connections read and write host memory only. With an accelerator, that memory is pinned, each bucket of gradients is
 uploaded to be averaged, and each updated bucket is copied back. The optimizer's state stays on the accelerator.
+
+The update cannot overlap with the backward pass, because the script may still change its gradients.
 """
 
 import math
