@@ -29,8 +29,7 @@ Each entry below is a script that the tests run alone and on two workers in ever
 
 * **same**: all workers and the saved file have identical weights, within 1e-6 (relative to the largest weight) of one
   process that sees the whole batch. Models use float64 to limit rounding, except in rows about precision. Asynchronous
-  is compared with one active worker, after another has joined and left: with two, the weights depend on arrival order
-  (and can be replayed bit for bit).
+  is compared with one active worker, after another has joined and left: with two, the weights depend on arrival order.
 * **own**: it works, but the result differs from one process; see the note.
 * **refused**: it raises an error that says what to do, usually before the first step.
 """
@@ -38,8 +37,7 @@ FRAMEWORKS = """
 ## Frameworks
 
 Each script uses its [integration](frameworks.md), accumulation, clipping, a schedule and a gathered evaluation.
-In every mode, a worker killed in the second epoch and a restart of all workers end with the undisturbed weights, bit
-for bit. LocalSteps equals one process if there is one worker.
+Each also resumes exactly after a kill. LocalSteps equals one process if there is one worker.
 
 | script | {} | |
 |---|---|---|---|---|
