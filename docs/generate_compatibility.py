@@ -23,16 +23,13 @@ workers, early stopping with the best weights, and saving for inference. A refus
 
 {}
 
-See also [what happens to a lost worker](scripts.md#what-each-kind-of-script-gets).
-
 ## Reading the results
 
 Each entry below is a script that the tests run alone and on two workers in every mode.
 
 * **same**: all workers and the saved file have identical weights, within 1e-6 (relative to the largest weight) of one
   process that sees the whole batch. Models use float64 to limit rounding, except in rows about precision. Asynchronous
-  is compared with one active worker, after another has joined and left: with two, the weights depend on arrival order
-  (and can be replayed bit for bit).
+  is compared with one active worker, after another has joined and left: with two, the weights depend on arrival order.
 * **own**: it works, but the result differs from one process; see the note.
 * **refused**: it raises an error that says what to do, usually before the first step.
 """
@@ -40,8 +37,7 @@ FRAMEWORKS = """
 ## Frameworks
 
 Each script uses its [integration](frameworks.md), accumulation, clipping, a schedule and a gathered evaluation.
-In every mode, a worker killed in the second epoch and a restart of all workers end with the undisturbed weights, bit
-for bit. LocalSteps equals one process if there is one worker.
+Each also resumes exactly after a kill. LocalSteps equals one process if there is one worker.
 
 | script | {} | |
 |---|---|---|---|---|
@@ -61,16 +57,18 @@ def page() -> Iterator[str]:
 
 
 def _subject(rows: Sequence[Row]) -> Iterator[str]:
-    """Yield a list of the scripts that need no comment, and a table of the others."""
+    """Yield a list of the scripts that need no comment, and a table in which those with equal results share a row."""
     plain = [row for row in rows if not row.note and all(_outcome(row, mode) == "same" for mode in MODES)]
     if plain:
         yield "\nThe **same** in every mode:\n\n"
         yield from (f"* {row.title or row.name}\n" for row in plain)
     if others := [row for row in rows if row not in plain]:
         yield f"\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
+        alike: dict[str, list[str]] = {}
         for row in others:
-            name = (row.title or row.name).replace("|", "\\|")
-            yield f"| {name} | {' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note} |\n"
+            cells = f"{' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note}"
+            alike.setdefault(cells, []).append((row.title or row.name).replace("|", "\\|"))
+        yield from (f"| {'; '.join(names)} | {cells} |\n" for cells, names in alike.items())
 
 
 def _combinations() -> Iterator[str]:
