@@ -83,3 +83,27 @@ def test_exit_status_is_known_at_exit(tmp_path: Path, script: str, expected: str
         [sys.executable, *command], cwd=tmp_path, env=os.environ, capture_output=True, text=True, timeout=60
     )
     assert (done.stdout.splitlines()[-1], done.returncode) == (expected, code), done.stderr
+
+
+IN_A_CHILD = """
+import multiprocessing.util, sys, traceback
+from paceline._torch.exit_code import Exits
+def child():
+    exits = Exits()
+    multiprocessing.util.Finalize(None, lambda: print(repr(exits.failed()), flush=True), exitpriority=0)
+    exec(sys.argv[1])
+multiprocessing.get_context("fork").Process(target=child).start()
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("sys.exit(0)", "None"),
+        ("try: 1 / 0\nexcept Exception: traceback.print_exc()", "None"),
+        ("sys.exit(3)", "SystemExit(3)"),
+        ("raise ValueError('no data')", "ValueError('no data')"),
+    ],
+)
+def test_failure_is_known_in_a_child_of_multiprocessing(code, expected):
+    assert subprocess.check_output([sys.executable, "-c", IN_A_CHILD, code], text=True).strip() == expected

@@ -1,4 +1,4 @@
-"""Detect that a script fails through sys.exit() with a nonzero code, which exit handlers cannot see.
+"""Detect the failures that exit handlers cannot see: a nonzero sys.exit(), and an error that multiprocessing catches.
 
 Calls of sys.exit are recorded. If a frame caught the SystemExit and returned, the call did not end the script. A bare
 `raise SystemExit(1)` is seen only by the parent process.
@@ -7,22 +7,39 @@ Calls of sys.exit are recorded. If a frame caught the SystemExit and returned, t
 import dis
 import sys
 import threading
+import traceback
+from multiprocessing import parent_process
+from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, NoReturn
 
 
 class Exits:
-    """The replacement for sys.exit."""
+    """A record of how the script ends."""
 
     def __init__(self) -> None:
         self._last: SystemExit | None = None
         self._exit = sys.exit
         sys.exit = self._noted
+        self._printed: BaseException | None = None
+        self._print = traceback.print_exc
+        if parent_process() is not None:  # Here, multiprocessing prints an error instead of calling sys.excepthook.
+            traceback.print_exc = self._note_printed
 
-    def failed(self) -> SystemExit | None:
-        """Return the SystemExit that ends the script with a nonzero code, or None. Call this at exit."""
+    def failed(self) -> BaseException | None:
+        """Return the exception that ends the script with a nonzero code, or None. Call this at exit."""
         last = self._last
-        return last if last is not None and _code(last) and _ended_everything(last) else None
+        if last is not None and _code(last) and _ended_everything(last):
+            return last
+        # Before Python 3.12.4, multiprocessing runs its exit handlers while the exception is still current.
+        error = self._printed or sys.exception()
+        return None if isinstance(error, SystemExit) and not _code(error) else error
+
+    def _note_printed(self, *arguments: Any, **keywords: Any) -> None:
+        error = sys.exception()
+        if error is not None and error.__traceback__ is not None and _starts_process(error.__traceback__.tb_frame):
+            self._printed = error
+        self._print(*arguments, **keywords)
 
     def _noted(self, status: Any = None, /) -> NoReturn:
         try:
@@ -40,11 +57,16 @@ def _code(error: SystemExit) -> int:
     return 0 if error.code is None else 1
 
 
+def _starts_process(frame: FrameType) -> bool:
+    """Return True for the frame in which multiprocessing turns a child's exception into its exit code."""
+    return frame.f_globals.get("__name__") == BaseProcess.__module__ and frame.f_code.co_name == "_bootstrap"
+
+
 def _ended_everything(error: SystemExit) -> bool:
     """Return True if no frame caught the error: all enclosing frames were left without a return."""
     assert error.__traceback__ is not None, "it was raised"
     frame: FrameType | None = error.__traceback__.tb_frame
-    while frame is not None:
+    while frame is not None and not _starts_process(frame):
         if dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN"):
             return False
         frame = frame.f_back

@@ -447,7 +447,7 @@ class Training:
         self._undistributed.close()
         if self._preemption is not None:
             self._preemption.leave()
-        error = self._exits.failed() or sys.exception()  # An exception is current in a process of multiprocessing.
+        error = self._exits.failed()
         if error is not None:
             self._fail(error)
         elif self._has_ended_early():
