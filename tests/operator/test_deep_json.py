@@ -44,9 +44,10 @@ def test_invalid_json_is_rejected_at_any_depth(rest: str) -> None:
         Decoder().decode("[" * DEEP + rest)
 
 
-def test_too_deep_termination_message_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("depth", [200, 2000])
+def test_too_deep_termination_message_is_not_parsed(monkeypatch: pytest.MonkeyPatch, depth: int) -> None:
     """Parsing it again on every pod event would waste CPU."""
     monkeypatch.setattr(json, "_default_decoder", Decoder())
-    end = observe._end({"exitCode": 1, "message": f'{{"a": {"[" * 2000}{"]" * 2000}}}'}, {})
+    end = observe._end({"exitCode": 1, "message": f'{{"a": {"[" * depth}{"]" * depth}}}'}, {})
     assert end is not None
     assert not end.details

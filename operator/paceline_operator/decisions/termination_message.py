@@ -6,12 +6,14 @@ process cannot know its share.
 
 import json
 import re
+from itertools import accumulate
 from typing import Any
 
 from paceline_core import errors
 
 STARTS = ('{"kind": ', '{"summary": ', '{"results": ')  # Anything else is the end of a log.
 LONGEST = 4096  # characters
+MAX_DEPTH = 100  # From 3.12 on, Python decodes deeper values than its own functions can traverse.
 # A string, which may lack its end, or a structural character.
 TOKEN = re.compile(r'"(?:[^"\\]|\\u[0-9a-fA-F]{4}|\\[^u])*(?P<closed>")?|[{}\[\],]')
 # Older trainers write `victim` last, where it is cut off first.
@@ -32,7 +34,14 @@ def _object(text: str) -> dict[str, Any] | None:
         value = json.loads(text, cls=json.JSONDecoder)  # The plain decoder fails fast on deep nesting.
     except (ValueError, RecursionError):  # Pods are not trusted.
         return None
-    return value if isinstance(value, dict) else None
+    return value if isinstance(value, dict) and not _is_too_deep(text) else None
+
+
+def _is_too_deep(text: str) -> bool:
+    if text.count("{") + text.count("[") <= MAX_DEPTH:
+        return False
+    changes = ((token[0] in ("{", "[")) - (token[0] in ("}", "]")) for token in TOKEN.finditer(text))
+    return any(depth > MAX_DEPTH for depth in accumulate(changes))
 
 
 def _completions(text: str) -> list[str]:

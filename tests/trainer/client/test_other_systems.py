@@ -10,7 +10,9 @@ from tests.releases import FIXTURES
 
 ROOT = Path(__file__).parents[3]
 WITHOUT_POSIX = """
-import os, select, signal, sys
+import importlib, os, select, shutil, signal, sys
+os.supports_dir_fd.clear()
+importlib.reload(shutil)
 import subprocess, pydantic, rich.progress  # These choose their own implementation by sys.platform.
 absent = {
     os: "O_CLOEXEC O_DIRECTORY O_NOCTTY O_NOFOLLOW O_NONBLOCK getuid sched_getaffinity",
