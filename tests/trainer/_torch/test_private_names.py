@@ -109,10 +109,12 @@ def a_trainer(**methods):
 
 @pytest.mark.parametrize(
     ("version", "cure"),
-    [("5.3.0", "install transformers 5.27"), ("6.0.0.dev0", "upgrade Paceline, or install transformers 5.27")],
+    [("4.57.3", "install transformers 5.3 or newer"), ("6.0.0.dev0", "upgrade Paceline, or install transformers 5.27")],
 )
 def test_cure_depends_on_the_installed_version(version, cure):
-    with pytest.raises(UsageError, match=f"{version} has no Trainer._init_training_state, .* needs; {cure}$"):
+    with pytest.raises(
+        UsageError, match=f"{version} has no Trainer._init_training_state, .* needs; {cure}. To keep .* unmodified"
+    ):
         trainer_loop.check_methods(object, version)
 
 

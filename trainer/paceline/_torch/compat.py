@@ -13,8 +13,8 @@ import torch
 
 from paceline_core.errors import UsageError
 
-# For each library, a release that has all the private names that Paceline needs.
-KNOWN_GOOD = {"torch": "2.16", "transformers": "5.27", "lightning": "2.6.6"}
+# For each library, the oldest and newest releases that are known to have the private names that Paceline needs.
+KNOWN_GOOD = {"torch": ("2.8", "2.16"), "transformers": ("5.3", "5.27"), "lightning": ("2.5.6", "2.6.6")}
 log = logging.getLogger("paceline")
 
 
@@ -70,8 +70,9 @@ def first_missing(owner: object, paths: Iterable[str]) -> str | None:
 
 def unsupported(name: str, feature: str, library: str = "torch", version: str = torch.__version__) -> str:
     """Return the message that a library lacks something, with the cure for a version that is too old or too new."""
-    good = KNOWN_GOOD[library]
-    upgrade = "" if _numbers(version) < _numbers(good) else "upgrade Paceline, or "
+    oldest, newest = KNOWN_GOOD[library]
+    good = f"{oldest} or newer" if _numbers(version) < _numbers(oldest) else newest
+    upgrade = "" if _numbers(version) < _numbers(newest) else "upgrade Paceline, or "
     return f"{library} {version} has no {name}, which {feature} needs; {upgrade}install {library} {good}"
 
 

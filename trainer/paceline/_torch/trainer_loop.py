@@ -34,18 +34,25 @@ FEATURE = "Paceline's Trainer"
 
 def check_methods(trainer: Any, version: str) -> None:
     """Raise UsageError if this Trainer class lacks a method of the loop, or takes other arguments in one."""
+    if missing := _missing_method(trainer):
+        raise UsageError(
+            f"{compat.unsupported(missing, FEATURE, 'transformers', version)}. To keep your version, run the script "
+            "unmodified, with Transformers' own Trainer: see docs/torch-distributed.md"
+        )
+
+
+def _missing_method(trainer: Any) -> str | None:
     if name := compat.first_missing(trainer, [*POSITIONAL, "_run_epoch"]):
-        raise UsageError(compat.unsupported(f"Trainer.{name}", FEATURE, "transformers", version))
+        return f"Trainer.{name}"
     for name, arguments in POSITIONAL.items():
         if not _takes_in_order(getattr(trainer, name), arguments):
-            expected = f"Trainer.{name}({', '.join(arguments)})"
-            raise UsageError(compat.unsupported(expected, FEATURE, "transformers", version))
+            return f"Trainer.{name}({', '.join(arguments)})"
     for keyword in EPOCH_KEYWORDS:
         try:
             signature(trainer._run_epoch).bind_partial(**{keyword: None})
         except TypeError:
-            expected = f"argument {keyword} in Trainer._run_epoch"
-            raise UsageError(compat.unsupported(expected, FEATURE, "transformers", version)) from None
+            return f"argument {keyword} in Trainer._run_epoch"
+    return None
 
 
 def resume_problem(trainer: Any, base: type, version: str) -> str | None:
