@@ -49,6 +49,7 @@ class Api:
         # code, reason and message, by the plural of what is made or changed
         self.refusals: dict[str, tuple[int, str, str]] = {}
         self.stuck = ""  # the namespace in which a webhook does not answer for pods
+        self.waiting = set[str]()  # The bodies of the requests that have hung.
         self.kept = set[str]()  # pods that a webhook lets nobody delete
         self.may_patch = True  # pods
         self.silent = False  # about what was said of pods
@@ -141,6 +142,7 @@ class Api:
         self.requests += 1
         body = json.loads(await request.read() or b"null")
         while self.hangs or (request.method == "POST" and request.path.endswith(f"/namespaces/{self.stuck}/pods")):
+            self.waiting.add(await request.text())
             await asyncio.sleep(0.01)
         if self.drops:
             assert request.transport is not None

@@ -133,10 +133,13 @@ def test_refused_pod_is_retried_unless_invalid(refusal: tuple[int, str, str], ph
 
 
 def test_status_reports_the_first_pods_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    another_is_refused = asyncio.Event()
+
     async def refuse(pod: dict[str, Any]) -> bool:
         name = pod["metadata"]["name"]
         if name == "digits-ps-0":
-            await asyncio.sleep(0.05)  # the others are refused before it
+            await another_is_refused.wait()
+        another_is_refused.set()
         raise ObjectRefused("PodRefused", f"no {name}")
 
     async def test(api: Api, api_client: client.ApiClient) -> None:

@@ -11,6 +11,7 @@ from kubernetes.aio import client
 from paceline_operator import clock, status_writer
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.kubernetes_api.cluster import Key
+from paceline_operator.kubernetes_api.concurrent_calls import AT_ONCE
 from paceline_operator.objects import pods
 from tests.operator.api import KEY, TIME, Api, Operator, answer, finished, run, running
 from tests.support.operator_owned_objects import foreign
@@ -381,9 +382,8 @@ def test_hanging_webhook_blocks_only_its_namespace() -> None:
         api.create(slow, workers=100, **INSECURE)
         api.stuck = slow.namespace
         waiting = asyncio.create_task(operator.reconcile(4, slow))
-        while not api.others.get("networkpolicies"):
+        while len(api.waiting) < AT_ONCE:
             await asyncio.sleep(0.01)
-        await asyncio.sleep(0.1)
         api.create(OTHER, **INSECURE)
         try:
             async with asyncio.timeout(10):

@@ -26,7 +26,6 @@ def net(): return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout
 def dies(place):
     key = os.environ["SEEN"] + "-died"
     if paceline.rank() == int(os.environ.get("VICTIM", "1")) and os.environ.get("DIES") == f"{place} {step}" and not os.path.exists(key):
-        time.sleep(1)
         wait_until_kept()
         open(key, "w").close()
         os.kill(os.getpid(), 9)
@@ -38,7 +37,7 @@ loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size=8, shuffle=
 for epoch in range(3):
     for x, y in loader:
         step += 1
-        time.sleep(0.06)  # so that some places are kept
+        time.sleep(0.06)  # Time for some snapshots to fall due.
         dies("drawn")
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(model(x), y)

@@ -20,8 +20,16 @@ from tests.support.runs import (
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT
 
 KEPT = """
-def wait_until_kept():  # at most 10 s: some scripts' places are not
+from paceline.control.client import ControlClient
+publishers = set()
+def publish_snapshot(client, *arguments, original=ControlClient.publish_snapshot, **keywords):
+    publishers.add(client)
+    original(client, *arguments, **keywords)
+ControlClient.publish_snapshot = publish_snapshot
+def wait_until_kept():  # For at most 10 s, because some scripts have no usable snapshot.
     import json, os, time, urllib.request, paceline
+    for client in publishers:
+        client.flush_snapshot()
     with open(os.environ["PACELINE_OUTPUT"] + "/endpoints.json") as file:
         status = json.load(file)["status"]
     for _ in range(100):

@@ -32,7 +32,7 @@ step = 0
 for epoch in range(EPOCHS):
     for x, y in loader:
         step += 1
-        time.sleep(0.02)  # so that places are kept
+        time.sleep(0.02)  # Time for some snapshots to fall due.
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(model(x), y)
         if paceline.rank() == 1 and step >= 12 and SPOILS: loss = loss * float("nan")

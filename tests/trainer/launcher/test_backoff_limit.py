@@ -10,12 +10,15 @@ from paceline.launcher.local.preflight import Request
 from paceline.launcher.local.restarts import RunHistory
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import Run, manifest
+from tests.support.trainer.restarts import KEPT
 
 KILLED = {"replica": "worker-1", "kind": "", "message": "was killed", "victim": False, "restart": True}
 LOST_A_PEER = KILLED | {"kind": "PeerLost", "message": "cannot be replaced alone", "victim": True}
 ABORTED = KILLED | {"victim": True}
 # Without no_sync(), the others cannot repair the ring in the middle of a step.
-ACCUMULATES = """
+ACCUMULATES = (
+    KEPT
+    + """
 import os, time, torch, paceline
 model = torch.nn.Linear(4, 1)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
@@ -23,13 +26,14 @@ batches = paceline.shard(torch.utils.data.DataLoader(torch.ones(64, 4), 2))
 for index, batch in enumerate(batches):
     if paceline.rank() == 1 and index == 10 and not os.path.exists("MARK"):
         open("MARK", "w").close()
-        time.sleep(1)  # Usually enough to publish a snapshot, without which all restart at once.
+        wait_until_kept()  # Without a snapshot, all restart at once.
         os.kill(os.getpid(), 9)
     model(batch).sum().backward()
     if index % 4 == 3:
         optimizer.step()
         optimizer.zero_grad()
 """
+)
 
 
 @pytest.fixture

@@ -261,6 +261,14 @@ def a_history(folder: Path, resume: Path, strategy: str = "Synchronous", **check
     return RunHistory(Request(folder, "", DistributedTraining.model_validate(document), folder, resume=Folder(resume)))
 
 
+def test_script_that_has_not_yet_distributed_its_sharded_model_keeps_its_checkpoint(tmp_path: Path) -> None:
+    history = a_history(tmp_path / "run", a_checkpoint(tmp_path / "elsewhere", 7), to=str(tmp_path / "to"))
+    a_checkpoint(tmp_path / "to/test", 9)
+    history.is_native = True
+    message = history.prepare_restart({"kind": "", "replica": "worker-0", "message": "was killed"}, None)
+    assert "restart from the checkpoint of step 9" in message
+
+
 def test_restart_ignores_preexisting_checkpoints(tmp_path: Path) -> None:
     a_checkpoint(tmp_path / "to/test", 3)
     named = a_checkpoint(tmp_path / "elsewhere", 7)

@@ -31,7 +31,6 @@ for epoch in paceline.epochs(batches, 2):
         nn.functional.mse_loss(model(x.to("sim")), y.to("sim")).backward()
         if dies and step == 5:
             wait_until_kept()
-            time.sleep(1)
             os.kill(os.getpid(), 9)
         optimizer.step()
         drawn = torch.rand(1, device="sim").item()

@@ -2,16 +2,20 @@
 
 import pytest
 
+from tests.support.trainer.restarts import KEPT
+
 pytestmark = pytest.mark.slow
 
-START = """
+START = (
+    KEPT
+    + """
 import copy, glob, os, signal, time, torch, paceline
 def die_once():
     if paceline.rank() == 0 and not os.path.exists("killed"):
         open("killed", "w").close()
         while not glob.glob("run-*/checkpoints/step-*/checkpoint.json"):
             time.sleep(0.1)
-        time.sleep(1)
+        wait_until_kept()
         os.kill(os.getpid(), signal.SIGKILL)
 def update(x):
     optimizer.zero_grad()
@@ -23,6 +27,7 @@ torch.nn.init.zeros_(model.bias)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
 batches = paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), 4, shuffle=True))
 """
+)
 EPOCHS = """
 best = {"loss": float("inf"), "patience": 0}
 for epoch in paceline.epochs(batches, 12):

@@ -36,7 +36,7 @@ for repeated in range(20):
     torch.save(own, f"{file}-{rank}-{repeated}")
 if rank == workers - 1:
     sys.exit()
-time.sleep(0.5)
+input()  # The line comes when the last rank has exited.
 work = star.sum(own[0])  # the connection has ended: whoever waits is told, and not who begins
 for again in (False, True):  # whoever clears up after the first failure waits once more
     try:
@@ -51,8 +51,13 @@ for again in (False, True):  # whoever clears up after the first failure waits o
 def test_direct_sum_is_rank_ordered_and_detects_exit(tmp_path: Path, workers: int, count: int) -> None:
     file = tmp_path / "sums"
     commands = [[sys.executable, "-c", SUMS, str(rank), str(workers), str(file), str(count)] for rank in range(workers)]
-    started = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for command in commands]
+    started = [
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for command in commands
+    ]
     try:
+        started[-1].wait(120)
+        for each in started[:-1]:
+            print(file=each.stdin, flush=True)
         outputs = [each.communicate(timeout=60)[0].splitlines() for each in started]
     finally:
         for each in started:

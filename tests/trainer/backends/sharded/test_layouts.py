@@ -34,7 +34,6 @@ KILL_WHILE_LOADING = """
 def distribute(*arguments, original=paceline.distribute):
     if paceline.rank() == 0 and paceline._launch().resume and not Path("loading").exists():
         Path("loading").touch()
-        time.sleep(2)  # Until the runner has seen a script that only uses torch.distributed.
         os.kill(os.getpid(), signal.SIGKILL)
     return original(*arguments)
 paceline.distribute = distribute

@@ -47,7 +47,7 @@ loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size=10, shuffle
 for epoch in range(4):
     for x, y in loader:
         steps.made += 1
-        time.sleep(0.06)  # so that some places are kept
+        time.sleep(0.06)  # Time for some snapshots to fall due.
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(model(x), y)
         happens("forward")

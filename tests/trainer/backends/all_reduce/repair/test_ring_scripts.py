@@ -30,7 +30,6 @@ class Net(nn.Module):
 def dies(place, made):
     key = os.environ["SEEN"] + "-died"
     if paceline.rank() == int(os.environ["VICTIM"]) and os.environ.get("DIES") == f"{place} {made}" and not os.path.exists(key):
-        time.sleep(0.5)
         wait_until_kept()
         open(key, "w").close()
         os.kill(os.getpid(), 9)
@@ -48,7 +47,7 @@ loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size=8, shuffle=
 for epoch in range(2):
     for x, y in loader:
         steps.made += 1
-        time.sleep(0.06)  # so that some places are kept
+        time.sleep(0.06)  # Time for some snapshots to fall due.
         BODY
 """
 ADAM = "model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters(), lr=0.01))\n"
