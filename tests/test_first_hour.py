@@ -9,9 +9,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from paceline.cli.commands import _parser
-from tests.support.runs import command, environment, eventually
+from tests.support.runs import environment, eventually
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -62,29 +63,25 @@ def snippet(kind: str) -> str:
     return str(text)
 
 
-@pytest.mark.slow
-def test_tutorial_script_trains_standalone_and_distributed(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(snippet("python"))
-    (tmp_path / "mine.yaml").write_text(snippet("yaml"))
-    for how in ([sys.executable, "train.py"], command(Path("mine.yaml"), tmp_path / "runs/resumed")):
-        done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
-        assert done.returncode == 0, done.stdout + done.stderr
-        (accuracy,) = re.findall(r"epoch 9: ([\d.]+)%", done.stdout)
-        assert float(accuracy) > 90
-        (tmp_path / "newest.pt").unlink()  # it was saved, each time
-    loading = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)[-1]
-    printed = subprocess.check_output([sys.executable, "-c", loading], cwd=tmp_path, text=True, timeout=280)
-    assert float(printed.partition("%")[0]) > 90
+def python(folder: Path, *arguments: str) -> str:
+    how = [sys.executable, *arguments]
+    done = subprocess.run(how, cwd=folder, env=environment(), capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
+    return done.stdout
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(700)
-@pytest.mark.sweep
-def test_documented_commands_run_in_order(tmp_path: Path) -> None:
-    """The slow fine-tuning example is skipped here, and covered by tests/trainer/test_examples.py."""
-    (tmp_path / "manifests").symlink_to(ROOT / "manifests")
+def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
+    """The digits examples train for one epoch. Other tests cover fine-tuning and `observe`."""
+    for example in shutil.copytree(ROOT / "manifests", tmp_path / "manifests").glob("examples/digits*.yaml"):
+        document = yaml.safe_load(example.read_text())
+        document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] += ["--epochs", "1"]
+        example.write_text(yaml.safe_dump(document))
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml") + "  checkpoint: {everySteps: 50}\n")
+    assert float(re.findall(r"epoch 9: ([\d.]+)%", python(tmp_path, "train.py"))[0]) > 90
+    (tmp_path / "newest.pt").unlink()
     typed = [
         tuple(words[1:])
         for name in ("README.md", "docs/tutorial.md", "docs/stragglers.md", "docs/monitoring.md")
@@ -92,13 +89,13 @@ def test_documented_commands_run_in_order(tmp_path: Path) -> None:
         if Path(words[0]).name == "paceline" and not needs_endless_training(words)
     ]
     for arguments in dict.fromkeys(typed):
-        if arguments == ("run", "manifests/examples/fine-tuning.yaml"):
-            continue
         if "runs/second" in arguments:
             shutil.copytree(tmp_path / "runs/first", tmp_path / "runs/second")
-        how = [sys.executable, "-m", "paceline.cli", *arguments]
-        done = subprocess.run(how, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=200)
-        assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
+        if not {"observe", "manifests/examples/fine-tuning.yaml"} & set(arguments):
+            python(tmp_path, "-m", "paceline.cli", *arguments)
+    assert (tmp_path / "newest.pt").exists()
+    (tmp_path / "load.py").write_text(re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)[-1])
+    assert float(python(tmp_path, "load.py").partition("%")[0]) > 90
 
 
 ENDLESS = """
@@ -133,7 +130,6 @@ def test_tuning_commands_profile_a_running_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_make_run_trains_the_digits_example(tmp_path: Path) -> None:
     for name in ("Makefile", "manifests", "pyproject.toml"):
         (tmp_path / name).symlink_to(ROOT / name)

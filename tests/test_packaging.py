@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import venv
 import zipfile
 from pathlib import Path
@@ -108,9 +109,19 @@ def test_plain_install_is_a_client_without_torch(built: Path, tmp_path: Path) ->
         assert not code or len(done.stderr.splitlines()) == 1, (command, done.stderr)
 
 
+def install_beside_torch(new: Path, requirement: str) -> None:
+    """Install into an environment that already has this one's packages, which pip must leave alone."""
+    (packages,) = new.glob("lib/*/site-packages")
+    (packages / "existing.pth").write_text(sysconfig.get_path("purelib"))
+    (new / "bin/torchrun").write_text(f'#!/bin/sh\nexec {new}/bin/python -m torch.distributed.run "$@"\n')
+    (new / "bin/torchrun").chmod(0o755)
+    run(new / "bin/python", "-m", "pip", "install", requirement, cwd=new)
+    assert [each.name for each in packages.glob("*.dist-info")] == [f"paceline-{paceline.__version__}.dist-info"]
+
+
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.sweep
+@pytest.mark.sweep_except("folder")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("source", ["folder", "wheel", "git"])
 def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp_path: Path, source: str) -> None:
@@ -123,8 +134,11 @@ def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp
         "git": install.replace("/path/to/", "") + f" @ git+{ROOT.as_uri()}",
     }[source]
     venv.create(tmp_path / "new", symlinks=True)
-    uv = [sys.executable, "-m", "uv", "pip", "install", "--python", tmp_path / "new"]  # It links torch from its cache.
-    run(*uv, "--constraint", CONSTRAINTS, requirement, "scikit-learn", cwd=tmp_path, timeout=1500)
+    if source == "folder":
+        install_beside_torch(tmp_path / "new", requirement)
+    else:
+        uv = [sys.executable, "-m", "uv", "pip", "install", "--python", tmp_path / "new"]
+        run(*uv, "--constraint", CONSTRAINTS, requirement, "scikit-learn", cwd=tmp_path, timeout=1500)
     where = run(tmp_path / "new/bin/python", "-c", "import paceline; print(paceline.__file__)", cwd=tmp_path)
     assert where.startswith(str(tmp_path))
     (tmp_path / "train.py").write_text("from paceline.examples import digits\ndigits.main()\n")

@@ -1,16 +1,24 @@
-"""Every guarantee in docs/limits.md names tests that exist."""
+"""Every guarantee and every command of the README has a test. `tests.support.tiers` keeps those out of the sweep."""
 
 import re
-from pathlib import Path
 
-TESTS = Path(__file__).parent
-GUARANTEES = (TESTS.parent / "docs/limits.md").read_text().partition("\n## Guarantees\n")[2]
+from tests.support.promises import README_COMMANDS, TESTS, guarantees, promised_tests
 
 
-def test_every_guarantee_names_tests_that_exist() -> None:
-    rows = [line.split("|") for line in GUARANTEES.splitlines() if re.match(r"\| (?!Guarantee )", line)]
-    assert len(rows) > 10
-    for _, guarantee, tests, _ in rows:
-        named = re.findall(r"`(\S+\.py)`", tests)
-        assert named, guarantee
-        assert [name for name in named if not (TESTS / name).is_file()] == []
+def test_every_guarantee_names_a_test():
+    assert len(guarantees()) > 10
+    assert [guarantee for guarantee, tests in guarantees().items() if not tests] == []
+
+
+def test_every_readme_command_has_a_test():
+    blocks = re.findall(r"```(?:sh|console)\n(.*?)```", (TESTS.parent / "README.md").read_text(), re.DOTALL)
+    commands = {line.removeprefix("$ ").partition(" #")[0].strip() for line in "".join(blocks).splitlines()}
+    assert commands == set(README_COMMANDS)
+
+
+def test_files_of_promised_tests_exist():
+    assert [name for name in promised_tests() if not (TESTS / name.partition("::")[0]).is_file()] == []
+
+
+def test_ci_runs_both_suites():
+    assert {"timed test", "timed test-cluster"} <= set((TESTS.parent / ".ci/run").read_text().splitlines())

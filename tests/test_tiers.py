@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support import promises
+
 SUITE = """
 import pytest
 def test_plain(): pass
@@ -30,6 +32,17 @@ def suite(pytester):
 def test_marks_select_the_expected_tests(pytester, suite, arguments, passed):
     pytester.makepyfile(test_suite=SUITE, **{"control_plane/test_server": "def test_server(): pass"})
     suite(*arguments).assert_outcomes(passed=passed)
+
+
+@pytest.mark.parametrize(
+    ("promised", "is_refused"),
+    [("test_plain", False), ("test_table", False), ("test_table[2]", True), ("test_renamed", True)],
+)
+def test_promised_test_must_run_in_ci(pytester, suite, monkeypatch, promised, is_refused):
+    pytester.makepyfile(test_suite=SUITE)
+    monkeypatch.setattr(promises, "TESTS", pytester.path)
+    monkeypatch.setattr(promises, "promised_tests", lambda: {f"test_suite.py::{promised}"})
+    assert ("proves a promise" in suite().stderr.str()) == is_refused
 
 
 def test_sweep_except_rejects_an_unknown_id(pytester, suite):

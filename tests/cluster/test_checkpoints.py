@@ -174,24 +174,43 @@ def test_worker_lost_after_finishing_causes_no_restart(
     assert (status["attempt"], status["restarts"]) == (0, 0)
 
 
+# Each update adds 1 to the weight. The training is too slow to finish before it is scaled down to one worker.
+COUNTS_UPDATES = """
+import time, torch, paceline
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
+for _, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.ones(4000, 1))), 1000):
+    optimizer.zero_grad()
+    (-model(x).sum()).backward()
+    optimizer.step()
+    time.sleep(0.5 * (paceline.world_size() - 1))
+print("the weight is", model.weight.item())
+"""
+
+
 def drained(trainings: Trainings) -> None:
     """Evict all pods like `kubectl drain`, but without the cordon, because there is only one node."""
     for pod in trainings.pods(NAME):
         evict(trainings, pod["metadata"]["name"])
 
 
-@pytest.mark.sweep
-def test_drained_training_saves_a_checkpoint_and_resumes(trainings: Trainings, volume: None, tmp_path: Path) -> None:
-    manifest = a_training(epochs=EPOCHS, steps=100_000, resume="Never")  # none but because of the signal
+def test_drained_and_then_scaled_training_repeats_no_update(trainings: Trainings, volume: None) -> None:
+    manifest = a_training(epochs=1, steps=100_000, resume="Never")  # Only a signal causes a checkpoint.
+    container_of(manifest)["command"] = ["python", "-c", COUNTS_UPDATES]
     trainings.apply(manifest)
     before = wait_for(lambda: trainings.status(NAME).get("step", 0), "a step")
     drained(trainings)
-    trainings.until(NAME, attempt=1)
+    resumed = wait_for(lambda: trains(trainings, 1), "the workers to train")["checkpoint"]["resumedFrom"]
+    assert resumed >= before
+    wait_for(lambda: trainings.status(NAME)["step"] > resumed, "another step")
+    before = trainings.status(NAME)["step"]
+    trainings.kubectl("scale", "dt", NAME, "--replicas=1")
     status = trainings.wait(NAME)
     assert status["phase"] == "Succeeded", status
-    assert (status["attempt"], status["restarts"]) == (1, 0)
-    assert before <= status["checkpoint"]["resumedFrom"] < status["totalSteps"] == status["step"]
-    assert sha(trainings) == undisturbed(manifest, tmp_path)
+    assert (status["attempt"], status["restarts"], status["scalings"]) == (2, 0, 1)
+    assert status["checkpoint"]["resumedFrom"] >= before
+    assert "the weight is 1000.0" in trainings.kubectl("logs", f"{NAME}-worker-0")
 
 
 @pytest.mark.sweep
@@ -213,7 +232,7 @@ def test_suspended_training_resumes_from_its_checkpoint(trainings: Trainings, vo
 
 @pytest.mark.parametrize(
     ("mode", "sizes"),
-    [("Synchronous", (1,)), ("Synchronous", (3, 1)), ("AllReduce", (3, 1)), ("Asynchronous", (3, 1))],
+    [("Synchronous", (3, 1)), ("AllReduce", (3, 1)), ("Asynchronous", (3, 1))],
 )
 @pytest.mark.sweep
 def test_scaling_workers_resumes_from_a_checkpoint(

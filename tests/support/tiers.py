@@ -6,6 +6,8 @@ from collections.abc import Generator
 import pytest
 from hypothesis import is_hypothesis_test
 
+from tests.support import promises
+
 CLUSTER_FOLDERS = {"cluster", "control_plane", "observability", "rules"}
 MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
 
@@ -25,6 +27,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if any("::" in argument for argument in config.args):
         return
     _check_named_rows(items)
+    if not config.getoption("lf", False):  # That option collects only parts of files.
+        _check_promises(items)
     if config.option.markexpr:
         return
     config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("sweep")])
@@ -38,6 +42,20 @@ def _check_named_rows(items: list[pytest.Item]) -> None:
         for row in getattr(item.get_closest_marker("sweep_except"), "args", ()):
             if (wanted := f"{item.nodeid.partition('[')[0]}[{row}]") not in collected:
                 raise pytest.UsageError(f"sweep_except names {wanted}, which does not exist; correct the id")
+
+
+def _check_promises(items: list[pytest.Item]) -> None:
+    """Refuse to lose the test of a guarantee or of a command in the README, or to leave it to the sweep."""
+    files = {item.path for item in items}
+    kept = [item for item in items if not item.get_closest_marker("sweep")]
+    in_ci = {(item.path, name) for item in kept for name in (item.name, item.name.partition("[")[0])}
+    for promised in sorted(promises.promised_tests()):
+        file, _, name = promised.partition("::")
+        if promises.TESTS / file in files and (promises.TESTS / file, name) not in in_ci:
+            raise pytest.UsageError(
+                f"{promised} proves a promise, but is missing or runs only in the sweep; "
+                "restore it, or name another test in docs/limits.md or tests/support/promises.py"
+            )
 
 
 @pytest.hookimpl(wrapper=True)

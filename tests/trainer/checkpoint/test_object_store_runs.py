@@ -106,7 +106,6 @@ def shown_and_exported(
 
 
 @pytest.mark.timeout(120 + 2 * OUTAGE_SECONDS)
-@pytest.mark.sweep
 def test_training_continues_through_store_outage(
     s3_server: S3Server,
     place: str,

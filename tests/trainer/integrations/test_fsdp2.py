@@ -55,7 +55,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep_except("trainer")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_killed_framework_resumes_its_sharded_model_exactly(run, reference, name):
     script, workers = SCRIPTS[name]

@@ -97,7 +97,6 @@ def test_single_worker_matches_reference_diloco_loop(run: Run, tmp_path: Path, o
         assert torch.equal(found[name], tensor), name
 
 
-@pytest.mark.sweep
 def test_one_local_sgd_step_matches_synchronous(run: Run) -> None:
     """The match is exact without rounding, and otherwise within the parameters' rounding error."""
     plain = local(steps=1, outer={"learningRate": 1, "momentum": 0})

@@ -60,7 +60,6 @@ def test_only_rank_0_writes_final_weights(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_diverged_ddp_weights_fail_run(run: Run) -> None:
     change = "if step == 5 and rank == 1: model.module.bias.data.add_(1)"
     outcome = run(DDP.replace("CHANGE", change), strategy="AllReduce")
