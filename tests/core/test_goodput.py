@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import asdict
 
 from paceline_core.goodput import Absence, Goodput, Loss
 
@@ -24,8 +25,7 @@ def test_productive_and_lost_time_add_up(
     if rest is not None:
         at += rest
         goodput.ended(at)
-    summary = goodput.to_json()
-    assert summary["seconds"] == pytest.approx(at - started, abs=1e-6 * (1 + at))
+    assert goodput.status().seconds == pytest.approx(at - started, abs=1e-6 * (1 + at))
     assert goodput.productive >= 0
     assert all(seconds >= 0 for seconds in goodput.lost.values())
 
@@ -35,7 +35,7 @@ def test_lost_time_is_split_by_reason() -> None:
     goodput.trained(130.0, {})  # the first update
     goodput.trained(140.0, {Loss.STRAGGLER: 0.3, Loss.DATA: 0.1})
     goodput.ended(145.0)
-    assert goodput.to_json() == {
+    assert asdict(goodput.status()) == {
         "seconds": 45.0,
         "productive": 6.0,
         "lost": {"startup": 30.0, "straggler": 3.0, "data": 1.0, "shutdown": 5.0},
@@ -45,7 +45,7 @@ def test_lost_time_is_split_by_reason() -> None:
 def test_all_time_is_startup_without_an_update() -> None:
     goodput = Goodput(0.0)
     goodput.ended(7.0)
-    assert goodput.to_json() == {"seconds": 7.0, "productive": 0.0, "lost": {"startup": 7.0}}
+    assert asdict(goodput.status()) == {"seconds": 7.0, "productive": 0.0, "lost": {"startup": 7.0}}
 
 
 def test_absent_workers_are_a_share_of_capacity() -> None:

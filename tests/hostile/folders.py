@@ -202,7 +202,7 @@ FOLDERS: dict[str, Hostile] = {
         status(workers=MANY), ("report", "top"), "status.json: returned an invalid status (workers"
     ),
     "steps below nothing": Hostile(
-        status(workers=[a_worker(0, step=-1)]), ("report", "top"), "invalid status (workers.0.step"
+        status(workers=[a_worker(0, step=-1)]), ("report", "top"), "invalid status (workers[0].step"
     ),
     "times without end": Hostile(
         text(
@@ -214,7 +214,7 @@ FOLDERS: dict[str, Hostile] = {
     "a phase without end": Hostile(
         text("status.json", json.dumps(a_status([a_worker(0, phases={"data": float("inf")})]))),
         ("report", "top"),
-        "invalid status (workers.0.phases.data",
+        "invalid status (workers[0].phases[...]: Expected `float` <=",
     ),
     "a verdict from the end of time": Hostile(
         status(overall_verdict={"worker": 2, "lag_share": 1e300, "lag_seconds": 1, "round_seconds": 1}),

@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Mapping
 from enum import StrEnum
 
+from paceline_core.status import GoodputStatus
+
 
 class Loss(StrEnum):
     """A reason for lost time."""
@@ -87,7 +89,7 @@ class Goodput:
         self.lost[reason] += at - self._until  # type: ignore[assignment]
         self._until = at
 
-    def to_json(self) -> dict[str, object]:
+    def status(self) -> GoodputStatus:
         """Return the breakdown for /status and result.json."""
-        lost = {str(reason): seconds for reason, seconds in self.lost.items() if seconds > 0}
-        return {"seconds": self.productive + sum(lost.values()), "productive": self.productive, "lost": lost}
+        lost: dict[str, float] = {str(reason): seconds for reason, seconds in self.lost.items() if seconds > 0}
+        return GoodputStatus(seconds=self.productive + sum(lost.values()), productive=self.productive, lost=lost)

@@ -90,7 +90,7 @@ def test_part_in_another_folder_fails_the_save(tmp_path: Path) -> None:
     completion.add_worker_state(0, 8, b"state")
     completion.close()
 
-    status = record.to_json(8)
+    status = record.status(8).to_json()
     assert first.complete() == []
     assert (status["step"], status["failed"]) == (None, 1)
     assert f"{PART}: is missing" in status["error"]
@@ -120,11 +120,11 @@ def test_commit_waits_for_part_hidden_by_cache(tmp_path: Path, monkeypatch: pyte
 def test_save_error_is_short_and_cleared_by_success() -> None:
     record = new_record()
     record.failed("\N{SNOWMAN}" * 5000)
-    error = record.to_json(0)["error"]
+    error = record.status(0).to_json()["error"]
     assert error.isascii()
     assert len(error) <= 600, "it must fit into a termination message"
     record.saved(manifest_of(), 1.0)
-    assert "error" not in record.to_json(8)
+    assert "error" not in record.status(8).to_json()
 
 
 @pytest.mark.usefixtures("short_timeout")

@@ -63,7 +63,7 @@ def test_object_store_failure_has_its_own_reason() -> None:
 
 def test_record_tracks_failed_and_successful_saves() -> None:
     record, instruments = recording()
-    assert record.to_json(7) == {
+    assert record.status(7).to_json() == {
         "step": None,
         "time": None,
         "updates_since": None,
@@ -81,7 +81,7 @@ def test_record_tracks_failed_and_successful_saves() -> None:
     }
     record.due()
     record.saved(MANIFEST, 0.4)
-    assert record.to_json(162) == {
+    assert record.status(162).to_json() == {
         "step": 150,
         "time": 1_800_000_000.0,
         "updates_since": 12,
@@ -98,7 +98,7 @@ def test_record_tracks_resume_and_damaged_checkpoints() -> None:
     record, instruments = recording()
     record.resumed(MANIFEST, 1, 1)
     record.progressed(0, MANIFEST.step, Progress(1, 0, 2.0, is_restore=True, is_over=True))
-    assert record.to_json(0) == {
+    assert record.status(0).to_json() == {
         "step": 150,
         "time": 1_800_000_000.0,
         "updates_since": 0,
@@ -116,14 +116,17 @@ def test_long_transfer_shows_the_bytes_of_all_processes_and_the_time_left(caplog
     record.progressed(0, 150, Progress(10, 0, 1.0, is_restore=True, is_over=True))
     record.progressed(1, 150, Progress(4, 0, 5.0, is_restore=True))
     assert caplog.messages == ["restoring step 150: 14 bytes of 42 bytes, about 10 s left"]
-    assert record.to_json(150)["transfer"]["message"] == caplog.messages[0]
+    assert record.status(150).to_json()["transfer"]["message"] == caplog.messages[0]
     record.progressed(1, 150, Progress(32, 0, 9.0, is_restore=True, is_over=True))
     for ordinal in (0, 1):
         record.progressed(ordinal, 160, Progress(10, 90, 300.0))
     record.part_saved(0)
-    assert record.to_json(160)["transfer"]["message"] == "saving step 160: 100 bytes of 180 bytes, about 4 min left"
+    assert (
+        record.status(160).to_json()["transfer"]["message"]
+        == "saving step 160: 100 bytes of 180 bytes, about 4 min left"
+    )
     record.saved(MANIFEST, 540)
-    assert "transfer" not in record.to_json(160)
+    assert "transfer" not in record.status(160).to_json()
 
 
 @pytest.mark.parametrize(("seconds", "frozen", "warnings"), [(26, 0, 0), (40, 0, 1), (40, 1000, 0)])
@@ -133,7 +136,7 @@ def test_save_beyond_the_grace_period_warns_once_with_the_value_to_set(caplog, s
     for _ in range(2):
         record.check_grace(first, seconds, 30)
     assert len(caplog.messages) == caplog.text.count("terminationGracePeriodSeconds to 70") == warnings
-    assert ("grace_warning" in record.to_json(0)) == bool(warnings)
+    assert ("grace_warning" in record.status(0).to_json()) == bool(warnings)
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
@@ -144,8 +147,8 @@ def test_full_disk_failure_has_its_own_reason(number: int) -> None:
 
 
 def test_status_shows_checkpoints_only_when_enabled() -> None:
-    assert status.current(plane({}))["checkpoint"]["step"] is None
-    assert status.current(plane(None))["checkpoint"] is None
+    assert status.current(plane({})).checkpoint.step is None
+    assert status.current(plane(None)).checkpoint is None
 
 
 def plane(more: dict[str, object] | None) -> ControlPlane:

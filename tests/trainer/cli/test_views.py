@@ -26,6 +26,7 @@ from paceline.reports.sources.training_source import Snapshot
 from paceline.terminal.standard_console import PLAIN_WIDTH, standard_console
 from paceline.terminal.text import own_command
 from paceline_core.errors import SpecError
+from paceline_core.status import Verdict
 from tests.support.run_builders import VERDICT, a_result, a_run, a_status, a_worker, serving, straggling
 
 
@@ -104,7 +105,7 @@ def test_top_shows_straggler_duration_cost_and_cause() -> None:
     [("data", "data loading"), ("compute", "compute"), ("send", "network"), ("unknown", "not known")],
 )
 def test_straggler_cause_is_spelled_out(cause: str, words_: str) -> None:
-    verdict = status_answer.VerdictAnswer.model_validate(VERDICT | {"cause": cause})
+    verdict = status_answer.read_part(Verdict, VERDICT | {"cause": cause})
     assert formatting.waiting(verdict, past=True).endswith(f"; it cost 38% of the throughput; cause: {words_}")
 
 

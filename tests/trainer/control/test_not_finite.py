@@ -20,6 +20,7 @@ from paceline.model.signature import Signature, TensorInfo
 from paceline_core.errors import NotFinite
 from paceline_core.finiteness import MAX_CONSECUTIVE
 from paceline_core.modes import MODES
+from paceline_core.status import Status
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
 from tests.support.trainer.json_text import strictly
@@ -259,8 +260,10 @@ def test_first_nonfinite_loss_is_logged_per_worker(caplog: pytest.LogCaptureFixt
     lines = ["worker-1: loss is inf at step 2", "worker-0: loss is nan at step 2", "the weights are not finite: a"]
     assert [r.getMessage() for r in caplog.records] == lines
     first_loss = {"worker": 0, "step": 2, "value": "nan"}
-    expected = {"loss_not_finite": first_loss, "weights_not_finite": "a", "gradients_not_finite": {}, "quarantined": []}
-    assert record.to_json() == expected
+    expected = {"loss_not_finite": first_loss, "weights_not_finite": "a", "gradients_not_finite": {}, "quarantined": ()}
+    status = Status(workers=())
+    record.fill(status)
+    assert status.to_json().items() >= expected.items()
     assert record.losses.keys() == {0, 1}
 
 

@@ -104,7 +104,7 @@ def test_status_does_not_sum_lags_per_worker() -> None:
     launch = Launch(Role.SERVER, 0, "t", "0" * 32, spec, ())
     plane = control_plane(launch)
     plane.statistics.lags.recent.lag = Summed(dict.fromkeys(range(100), 1))
-    assert {worker["lag_share"] for worker in documents.current(plane)["workers"]} == {0.01}
+    assert {worker.lag_share for worker in documents.current(plane).workers} == {0.01}
     assert Summed.times < 10
 
 

@@ -54,6 +54,6 @@ def test_computing_status_does_not_block_updates(monkeypatch: pytest.MonkeyPatch
             recorded.append(other.submit(status.applied, len(recorded) + 1, {0: 0}, None).result(timeout=60))
 
         monkeypatch.setattr(RecentSteps, "wall", update)
-        found = status.to_json()
+        found = status.status().to_json()
     assert [entry["worker"] for entry in found["workers"]] == list(range(workers))
     assert (found["version"], found["workers"][0]["applied"], status.version) == (0, 0, workers)

@@ -30,6 +30,10 @@ from paceline_core.launch import Role
 from tests.support.inprocess import launch
 
 
+def served_status(plane):
+    return json.loads(json.dumps(status.current(plane).to_json()))
+
+
 def a_row(step=1, phases=None, **more):
     phases = phases or {"forward": 0.1}
     return ReportedStep(step, step, 0.0, 0.0, sum(phases.values()), phases, 0, True, "", **more)
@@ -83,7 +87,7 @@ def named(findings):
 
 def test_verdict_and_summary_follow_from_the_findings():
     plane = feed("Synchronous", 30, lambda _, worker: {"forward": 0.3, "wait": 0.0} if worker else FAST)
-    current = status.current(plane)
+    current = served_status(plane)
     assert named(current["findings"]) == named(current["overall_findings"]) == {"compute": [1, 2]}
     assert (current["verdict"]["worker"], current["verdict"]["cause"]) == (1, "compute")
     assert current["verdict"]["cost"] == pytest.approx(2 / 3)
@@ -97,11 +101,11 @@ def test_straggler_changes_once_another_worker_is_clearly_slower():
         return {"forward": own[worker], "wait": max(own) - own[worker]}
 
     plane = feed("Synchronous", 30, phases)
-    assert status.current(plane)["verdict"]["worker"] == 1
+    assert served_status(plane)["verdict"]["worker"] == 1
     for step in range(31, 100):
         for worker in range(3):
             plane.statistics.report(worker, [a_row(step, phases(step, worker))], {})
-    current = status.current(plane)
+    current = served_status(plane)
     assert (named(current["findings"]), current["verdict"]["worker"]) == ({"compute": [1, 2]}, 2)
 
 
@@ -138,23 +142,23 @@ def test_slowest_server_counts_its_update_and_its_pulls(pulls, server, seconds):
 
 
 def test_late_arrival_without_more_work_is_a_slow_link():
-    (finding,) = status.current(feed("Synchronous", 30, lambda *_: FAST, late=0.2))["findings"]
-    assert (finding["cause"], finding["workers"], finding["node"]) == ("send", (1,), "node-1")
+    (finding,) = served_status(feed("Synchronous", 30, lambda *_: FAST, late=0.2))["findings"]
+    assert (finding["cause"], finding["workers"], finding["node"]) == ("send", [1], "node-1")
 
 
 def test_wait_in_an_earlier_collective_is_no_slow_link():
     plane = feed("Synchronous", 30, lambda _, worker: {"forward": 0.1, "data" if worker else "wait": 0.2})
-    assert named(status.current(plane)["findings"]) == {"data": [1, 2]}
+    assert named(served_status(plane)["findings"]) == {"data": [1, 2]}
 
 
 def test_slow_start_is_no_finding():
     plane = feed("Synchronous", 30, lambda step, worker: {"forward": 60.0 if step == 1 else 0.1, "wait": 0.0})
-    assert status.current(plane)["overall_findings"] == []
+    assert served_status(plane)["overall_findings"] == []
 
 
 def test_slow_asynchronous_worker_has_a_finding_but_no_verdict():
     plane = feed("Asynchronous", 30, lambda _, worker: {"forward": 0.1, "data": 0.2 * (worker == 2)})
-    current = status.current(plane)
+    current = served_status(plane)
     assert (named(current["findings"]), current["verdict"]) == ({"data": [2]}, None)
     assert (current["workers"][2]["verdicts"], current["workers"][2]["cause"]) == (["slow"], "data")
 
@@ -165,13 +169,13 @@ def test_finished_asynchronous_worker_leaves_the_recent_findings():
     for step in range(31, 500):
         for worker in range(2):
             plane.statistics.report(worker, [a_row(step)], {})
-    assert status.current(plane)["findings"] == []
+    assert served_status(plane)["findings"] == []
 
 
 def test_slow_worker_costs_everybody_where_local_steps_wait_for_all():
     plane = feed("LocalSteps", 30, lambda _, worker: {"forward": 0.3, "wait": 0.0} if worker == 2 else FAST)
-    (finding,) = status.current(plane)["findings"]
-    assert (finding["workers"], finding["cost"]) == ((2,), pytest.approx(2 / 3))
+    (finding,) = served_status(plane)["findings"]
+    assert (finding["workers"], finding["cost"]) == ([2], pytest.approx(2 / 3))
 
 
 def test_unmodified_scripts_evaluation_is_not_time_in_the_loader(monkeypatch):
@@ -206,7 +210,7 @@ def test_absurd_measurements_keep_the_findings_finite(value):
         for worker in range(3):
             numbers = {"between": value, "paused": {"data": value}, "server": value, "size": worker * 2**61}
             plane.statistics.report(worker, [a_row(step, {"data": value * (worker == 1)}, **numbers)], {})
-    assert json.dumps(status.current(plane)["overall_findings"], allow_nan=False)
+    assert json.dumps(served_status(plane)["overall_findings"], allow_nan=False)
 
 
 @pytest.mark.parametrize(

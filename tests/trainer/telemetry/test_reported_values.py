@@ -126,7 +126,7 @@ def test_reporting_continues_after_invalid_values(served: Served, caplog: pytest
         trainee.session.reporter.report({"loss": "text", "other": torch.ones(2), "good": number})
     trainee.session.reporter.report({"loss": 0.5})
     trainee.session.leave()
-    [worker] = served.service.statistics.to_json()["workers"]
+    [worker] = served.service.statistics.status().to_json()["workers"]
     assert (worker["step"], worker["loss"], worker["reported"]) == (3, 0.5, {"good": 2.0, "loss": 0.5})
 
 

@@ -70,7 +70,7 @@ def test_steps_are_reported_without_a_loss(tmp_path: Path) -> None:
     trainee = Trainee(served.address)
     status = served.service.statistics
     trainee.steps(range(3))
-    eventually(lambda: status.to_json()["workers"][0]["step"] == 3)  # nothing is reported: the last row waits no more
+    eventually(lambda: status.status().workers[0].step == 3)  # nothing is reported: the last row waits no more
     trainee.session.leave()
     served.stop()
 

@@ -5,11 +5,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
 from paceline.checkpoint.part_report import PartReport, Progress
 from paceline.terminal.text import size_text
 from paceline_core.errors import PacelineError
+from paceline_core.status import TransferStatus
 
 REPORT_SECONDS = 1.0
 SHOWN_SECONDS = 3.0  # A shorter transfer is not shown.
@@ -70,7 +70,7 @@ class Transfer:
         """Return the duration of the slowest part so far."""
         return max((part.seconds for part in self.parts.values()), default=0.0)
 
-    def to_json(self) -> dict[str, Any] | None:
+    def status(self) -> TransferStatus | None:
         """Return the entry in /status, or None if the transfer is over or too short to show."""
         parts = self.parts.values()
         if self.seconds < SHOWN_SECONDS or all(part.is_over for part in parts):
@@ -81,4 +81,4 @@ class Transfer:
         operation = "saving" if self._total is None else "restoring"
         remaining = f", about {f'{left} s' if left < 120 else f'{left // 60} min'} left" if left else ""
         message = f"{operation} step {self.step}: {size_text(done)} of {size_text(total)}{remaining}"
-        return {"operation": operation, "bytes": done, "total_bytes": total, "seconds_left": left, "message": message}
+        return TransferStatus(operation, bytes=done, total_bytes=total, seconds_left=left, message=message)

@@ -6,7 +6,6 @@ import math
 import os
 import threading
 import time
-from typing import Any
 
 from paceline.checkpoint.manifest import FROZEN, Manifest
 from paceline.checkpoint.part_report import Progress
@@ -16,6 +15,7 @@ from paceline.telemetry.metrics import Instruments
 from paceline.terminal import script_warnings
 from paceline.terminal.text import printable
 from paceline_core import limits
+from paceline_core.status import CheckpointStatus
 
 # Values of the `op` label.
 SAVE = "save"
@@ -82,9 +82,9 @@ class CheckpointRecord:
                 if not self._restoring:
                     self._metrics.observe(metrics.CHECKPOINT_SECONDS, transfer.seconds, RESTORE)
                     log.info("step %d is restored (%.1f s)", step, transfer.seconds)
-            elif self.advanced > self._logged + LOG_SECONDS and (shown := transfer.to_json()):
+            elif self.advanced > self._logged + LOG_SECONDS and (shown := transfer.status()):
                 self._logged = self.advanced
-                log.info("%s", shown["message"])
+                log.info("%s", shown.message)
 
     def part_saved(self, ordinal: int) -> None:
         """Record that a process has written all its bytes."""
@@ -131,20 +131,20 @@ class CheckpointRecord:
             reason = "space" if any(text in why for text in NO_ROOM) else "store" if "://" in why else "io"
             self._metrics.add(metrics.CHECKPOINT_FAILURES, 1, SAVE, reason)
 
-    def to_json(self, version: int) -> dict[str, Any]:
+    def status(self, version: int) -> CheckpointStatus:
         """Return the checkpoint section of /status after `version` updates."""
         with self._lock:
             newest = self._newest
-            transfer = self._restore.to_json() or self._save.to_json()
-            optional = {"error": self._error, "transfer": transfer, "grace_warning": self._grace_warning}
-            return {
-                "step": newest.step if newest else None,
-                "time": newest.saved if newest else None,
-                "updates_since": max(0, version - newest.step) if newest else None,
-                "failed": self._failed,
-                "resumed_from": self._resumed,
-                **{name: value for name, value in optional.items() if value is not None},
-            }
+            return CheckpointStatus(
+                step=newest.step if newest else None,
+                time=newest.saved if newest else None,
+                updates_since=max(0, version - newest.step) if newest else None,
+                failed=self._failed,
+                resumed_from=self._resumed,
+                error=self._error,
+                transfer=self._restore.status() or self._save.status(),
+                grace_warning=self._grace_warning,
+            )
 
     def _keep(self, newest: Manifest) -> None:
         self._newest = newest

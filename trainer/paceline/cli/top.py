@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from msgspec import structs
 from pydantic import TypeAdapter
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -12,12 +13,13 @@ from rich.text import Text
 
 from paceline.reports import formatting
 from paceline.reports.sources.training_source import Snapshot, TrainingSource
-from paceline.reports.status_answer import MAX_ROWS, Status, selection
+from paceline.reports.status_answer import MAX_ROWS, selection
 from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
+from paceline_core.status import Status
 
 LONGEST = 2000  # Maximum characters in a message.
 LOST_SECONDS = 15.0  # Give up after this long without a response.
@@ -39,7 +41,7 @@ class Options:
 def top(source: TrainingSource, options: Options) -> None:
     """Show the training until it ends or the user presses Ctrl-C. Raises SpecError."""
     if options.output == "json":
-        print(json_text.dumps(TypeAdapter(Snapshot).dump_python(source.snapshot(), mode="json")))
+        print(json_text.dumps(TypeAdapter(object).dump_python(source.snapshot(), fallback=structs.asdict)))
         return
     console = standard_console()
     if options.once or not console.is_interactive:

@@ -12,11 +12,13 @@ from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
 from paceline.reports import status_answer
 from paceline.reports.sources import local_process
 from paceline.reports.sources.training_source import Process, Snapshot
-from paceline.reports.status_answer import Answer, Clean, GoodputAnswer
+from paceline.reports.status_answer import Answer, Clean, Number
 from paceline_core import validation
+from paceline_core.bounds import MAX_NAMES
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role, replicas
 from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
+from paceline_core.status import GoodputStatus
 
 METRICS_PORT = 9090  # The port of the first process in each pod.
 ENDED = ("Succeeded", "Failed")
@@ -27,12 +29,12 @@ UNREACHED = ("Timeout", "ServiceUnavailable", "InternalError", "Forbidden")  # R
 class Spent(Answer):
     """The productive and lost time of a training over its whole lifetime, including restarts."""
 
-    productive: float = Field(default=0.0, alias="productiveSeconds")
-    lost: dict[Clean, float] = Field(default_factory=dict, alias="lostSeconds")
+    productive: Number = Field(default=0.0, alias="productiveSeconds")
+    lost: dict[Clean, Number] = Field(default_factory=dict, max_length=MAX_NAMES, alias="lostSeconds")
 
-    def goodput(self) -> GoodputAnswer:
-        """Convert to a GoodputAnswer, which adds the total time."""
-        return GoodputAnswer(
+    def goodput(self) -> GoodputStatus:
+        """Convert to a GoodputStatus, which adds the total time."""
+        return GoodputStatus(
             seconds=self.productive + sum(self.lost.values()), productive=self.productive, lost=self.lost
         )
 
@@ -57,7 +59,7 @@ class Resource(Answer):
     conditions: tuple[Condition, ...] = ()
 
     @property
-    def goodput(self) -> GoodputAnswer | None:
+    def goodput(self) -> GoodputStatus | None:
         """Return the training's goodput, or None if it is unknown."""
         return self.spent.goodput() if self.spent else None
 

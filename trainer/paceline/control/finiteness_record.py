@@ -6,12 +6,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from paceline.control.non_finite_gradients import GradientRecord
 from paceline.telemetry.reported_step import ReportedStep
 from paceline_core import finiteness
 from paceline_core.errors import NotFinite, WorkerQuarantined
+from paceline_core.status import LossNotFinite, Quarantine, Status
 
 # By worker: its step, and its first parameter with a non-finite gradient, or None.
 GradientReports = Mapping[int, tuple[int, str | None]]
@@ -50,7 +50,7 @@ class FinitenessRecord:
         self.first: NonFiniteLoss | None = None  # The one with the lowest version.
         self.weights: str | None = None  # The name of the first non-finite tensor.
         self.gradients = GradientRecord(fails)
-        self.quarantined: list[dict[str, Any]] = []  # Oldest first.
+        self.quarantined: list[Quarantine] = []  # Oldest first.
         self._newest: dict[int, int] = {}  # The version of each worker's last step.
         self._lock = threading.Lock()
 
@@ -74,7 +74,7 @@ class FinitenessRecord:
             at_fault = {w: text for w in reports if (text := self.gradients.alone_at_fault(w)) and can_quarantine(w)}
             for worker, message in at_fault.items():
                 self.gradients.quarantined(worker)
-                self.quarantined.append({"worker": worker, "message": message, "time": time.time()})
+                self.quarantined.append(Quarantine(worker, message, time.time()))
                 del self.quarantined[:-MAX_QUARANTINED]
                 log.warning("%s", message)
         return {worker: WorkerQuarantined(message) for worker, message in at_fault.items()}
@@ -99,18 +99,18 @@ class FinitenessRecord:
             if self._fails and self.weights:
                 raise NotFinite(finiteness.of_weights(self.weights))
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the training-wide fields of /status about non-finite values."""
-        first = self.first
-        first_loss = {"worker": first.worker, "step": first.step, "value": first.value} if first else None
+    def fill(self, status: Status) -> None:
+        """Set the fields of /status about non-finite values."""
+        if first := self.first:
+            status.loss_not_finite = LossNotFinite(worker=first.worker, step=first.step, value=first.value)
+        for entry in status.workers:
+            if loss := self.losses.get(entry.worker):
+                entry.loss_not_finite = LossNotFinite(step=loss.step, value=loss.value)
         steps: dict[str, int] = {}  # Summed over all optimizer groups.
         with self._lock:
             streaks = sorted(self.gradients.non_finite.items())
         for (worker, _), streak in streaks:
             steps[f"worker-{worker}"] = steps.get(f"worker-{worker}", 0) + streak.steps
-        return {
-            "loss_not_finite": first_loss,
-            "weights_not_finite": self.weights,
-            "gradients_not_finite": steps,
-            "quarantined": list(self.quarantined),
-        }
+        status.gradients_not_finite = steps
+        status.weights_not_finite = self.weights
+        status.quarantined = tuple(self.quarantined)

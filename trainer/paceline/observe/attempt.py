@@ -129,7 +129,7 @@ class Attempt:
             "observed_attempt": self.number,
             "started": datetime.fromtimestamp(self._started, UTC).isoformat(timespec="seconds"),
             "duration_seconds": round(time.time() - self._started, 3),
-            "findings": status["overall_findings"],
+            "findings": list(status["overall_findings"]),
             "verdict": status["overall_verdict"],
             "reported": {},
             "weights_sha256": None,
@@ -187,7 +187,7 @@ class Attempt:
     def _files(self, job: JobStatistics, is_finished: bool) -> dict[str, Any]:
         idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})
         return {
-            STATUS: job.status(is_finished),
+            STATUS: job.status(is_finished).to_json(),
             code_profile.FILE: {"views": job.measured.diagnosis.code_profile()},
             OBSERVED: FORMAT | {"notices": [*job.notices(), *self._warnings], "stacks": idle},
         }

@@ -3,7 +3,6 @@
 import statistics
 from collections.abc import Set
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
@@ -16,6 +15,8 @@ from paceline.telemetry import metrics
 from paceline.telemetry.server.training_statistics import TrainingStatistics
 from paceline_core import metric_series, stalls
 from paceline_core.launch import Launch
+from paceline_core.number_ranges import ranges
+from paceline_core.status import StallStatus, Status
 
 SILENT_SECONDS = 60.0  # The others are analyzed without a rank that has written nothing for this long.
 MISSING = (
@@ -97,18 +98,17 @@ class JobStatistics:
             notices.append(f"the measurements of {stacks.names(sorted(silent))} have stopped")
         return notices
 
-    def status(self, is_finished: bool) -> dict[str, Any]:
-        """Return the fields of /status that an observed job has."""
-        measured = self.measured.to_json(is_running=False)
+    def status(self, is_finished: bool) -> Status:
+        """Return /status with the fields that an observed job has."""
+        status = self.measured.status(is_running=False)
         states = dict.fromkeys(self.left_out, "lost") | dict.fromkeys(self._missing, "waiting")
         states |= dict.fromkeys(self.ended, "finished")
-        return measured | {
-            "training": self._launch.training,
-            "topology": str(self._launch.spec.topology),
-            "strategy": self._launch.spec.mode,
-            "updates_a_second": self._history.updates_a_second,
-            "finished": is_finished,
-            "missing": sorted(self._missing),
-            "workers": [entry | {"state": states.get(entry["worker"], "training")} for entry in measured["workers"]],
-            "stall": self.stall and {"message": f"{self.stall.headline()}: {self.stall.where()}"},
-        }
+        for entry in status.workers:
+            entry.state = states.get(entry.worker, "training")
+            entry.done = entry.worker in self.ended
+        status.updates_a_second = self._history.updates_a_second
+        status.finished = is_finished
+        status.missing = tuple(sorted(self._missing))
+        if stall := self.stall:
+            status.stall = StallStatus(f"{stall.headline()}: {stall.where()}", ranges(stall.hung))
+        return status

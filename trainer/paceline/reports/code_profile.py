@@ -2,9 +2,11 @@
 
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import Field, PlainValidator
 
-from paceline.reports.status_answer import GREATEST, Answer, Clean, Count, LocationAnswer
+from paceline.reports.status_answer import Answer, Clean, Count, read_part
+from paceline_core.bounds import GREATEST
+from paceline_core.diagnosis.findings import Location
 from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES
 
 FILE = "code.json"
@@ -15,7 +17,7 @@ Seconds = Annotated[float, Field(ge=0, le=GREATEST)]  # Per step.
 class SampledLine(Answer):
     """A line of code, with the library function and the part of a step in which it spends the most time."""
 
-    location: LocationAnswer
+    location: Annotated[Location, PlainValidator(lambda data: read_part(Location, data))]
     call: Clean = ""
     part: Clean = ""
     seconds: Seconds

@@ -7,19 +7,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from paceline.reports.status_answer import (
-    FindingAnswer,
-    GoodputAnswer,
-    OddLossAnswer,
-    Status,
-    VerdictAnswer,
-    WorkerAnswer,
-)
 from paceline_core import finiteness, modes
 from paceline_core.advice import Advice
 from paceline_core.attribution import MIN_ROUNDS
-from paceline_core.diagnosis.findings import names
+from paceline_core.diagnosis.findings import Finding, names
 from paceline_core.spec import TrainingSpec
+from paceline_core.status import GoodputStatus, LossNotFinite, Status, Verdict, WorkerStatus
 
 ESTIMATE_CAVEAT = (
     "These estimates count accepted batches and assume unchanged step times; workers that share CPUs slow down once "
@@ -93,7 +86,7 @@ def progress_bar(status: Status) -> str:
     return f"{'█' * round(share * BAR)}{'░' * (BAR - round(share * BAR))} {share:.0%}"
 
 
-def rest(workers: Sequence[WorkerAnswer]) -> str:
+def rest(workers: Sequence[WorkerStatus]) -> str:
     """Summarize in one line the workers that do not fit in the table."""
     reached = [w.step for w in workers]
     text = f"and {len(workers):,} more: step {min(reached)}" + (
@@ -108,7 +101,7 @@ def rest(workers: Sequence[WorkerAnswer]) -> str:
     return text
 
 
-def note(worker: WorkerAnswer) -> str:
+def note(worker: WorkerStatus) -> str:
     """Return a worker's note: any unusual state, its verdicts and any non-finite loss."""
     share = f" {worker.lag_share:.0%}" if worker.lag_share is not None else ""
     verdicts = [v + share if v == "makes the others wait" else v for v in worker.verdicts]
@@ -117,7 +110,7 @@ def note(worker: WorkerAnswer) -> str:
     return ", ".join(state + verdicts + ([f"loss {non_finite.value} at step {non_finite.step}"] if non_finite else []))
 
 
-def not_finite(loss: OddLossAnswer | None, weights: str | None) -> list[str]:
+def not_finite(loss: LossNotFinite | None, weights: str | None) -> list[str]:
     """Return the messages about a non-finite loss and non-finite weights."""
     messages = [finiteness.of_loss(loss.worker or 0, loss.step, loss.value)] if loss else []
     return messages + ([finiteness.of_weights(weights)] if weights else [])
@@ -131,7 +124,7 @@ class Diagnosed(NamedTuple):
 
 
 def diagnosis(
-    findings: Sequence[FindingAnswer], verdict: VerdictAnswer | None, strategy: str, past: bool = False
+    findings: Sequence[Finding], verdict: Verdict | None, strategy: str, past: bool = False
 ) -> list[Diagnosed]:
     """Describe the findings, the most costly first. Trainers of earlier releases report only a verdict."""
     if not findings:
@@ -156,14 +149,14 @@ def diagnosis_of(status: Status, past: bool = False) -> list[Diagnosed]:
     return diagnosis(status.findings, status.verdict, status.strategy)
 
 
-def _since(verdict: VerdictAnswer) -> str:
+def _since(verdict: Verdict) -> str:
     if verdict.since is None:
         return ""
     at = time.strftime("%H:%M:%S %Z", time.localtime(verdict.since))
     return f" since {at} ({duration(max(0.0, time.time() - verdict.since))})"
 
 
-def waiting(verdict: VerdictAnswer, past: bool = False) -> str:
+def waiting(verdict: Verdict, past: bool = False) -> str:
     """Describe a straggler: which worker it is, how much it costs and why it is slow."""
     verb = "made" if past else "makes"
     since = "" if past else _since(verdict)
@@ -204,7 +197,7 @@ def nobody(strategy: str, workers: int, rounds: int, past: bool = False) -> str:
     return f"at least {MIN_ROUNDS} updates are needed to identify a straggler"
 
 
-def goodput(spent: GoodputAnswer) -> str:
+def goodput(spent: GoodputStatus) -> str:
     """Describe the productive share of the time, and the reasons why the rest was lost."""
     if spent.seconds <= 0:
         return ""

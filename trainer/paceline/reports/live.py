@@ -9,10 +9,10 @@ from paceline.reports import code_sections, formatting, heat_map, rendering, sec
 from paceline.reports.charts import axes, svg_chart
 from paceline.reports.code_profile import CodeView
 from paceline.reports.sections import Facts, Section
-from paceline.reports.status_answer import Status, WorkerAnswer
 from paceline.reports.step_history import REPORTED, Drawn
 from paceline.reports.steps_csv import WorkerSteps
 from paceline_core.spec import TrainingSpec
+from paceline_core.status import Status, WorkerStatus
 
 HERE = ("training", "finished")  # The states in which a worker counts as present.
 
@@ -76,7 +76,7 @@ def _reported(facts: Facts, drawn: Drawn) -> Section | None:
     return Section("Reported", charts=charts) if charts else None
 
 
-def _newest(worker: WorkerAnswer) -> WorkerSteps:
+def _newest(worker: WorkerStatus) -> WorkerSteps:
     """Extrapolate a worker's totals, as if all its steps had been like its most recent ones."""
     steps = max(1, worker.applied + worker.rejected)
     phases = Counter({phase: seconds * steps for phase, seconds in worker.phases.items()})

@@ -15,11 +15,12 @@ from paceline.reports.charts import axes, svg_chart
 from paceline.reports.charts.downsampling import Point
 from paceline.reports.charts.svg_chart import Bar, Chart, Line
 from paceline.reports.code_profile import CodeView
-from paceline.reports.status_answer import GoodputAnswer, Status, selection
+from paceline.reports.status_answer import selection
 from paceline.reports.steps_csv import StepCurves, WorkerSteps
 from paceline_core import advice, modes
 from paceline_core.attribution import PHASES, own_seconds
 from paceline_core.modes import Mode
+from paceline_core.status import GoodputStatus, Status
 
 COLOURS = 8  # Number of worker colours in the stylesheet.
 WORST = 3  # Workers that keep their own line when there are more workers than colours.
@@ -50,7 +51,7 @@ class Facts:
 
     strategy: str
     status: Status | None
-    goodput: GoodputAnswer | None
+    goodput: GoodputStatus | None
     steps: StepCurves
     is_now: bool = False  # The run is live, so `steps` reflects only each worker's recent steps.
     code: Sequence[CodeView] = ()
@@ -140,7 +141,7 @@ def without_steps(facts: Facts, phase: str) -> Section:
     return Section("Steps", f"No worker reported a step before the run ended.{detail}")
 
 
-def time_spent(spent: GoodputAnswer | None, otherwise: str = "Not measured in this run.") -> Section:
+def time_spent(spent: GoodputStatus | None, otherwise: str = "Not measured in this run.") -> Section:
     """Return the goodput section, with the text `otherwise` if goodput is unknown."""
     title = "Where the time went"
     if spent is None or spent.seconds <= 0:

@@ -16,6 +16,7 @@ from paceline.telemetry.http_pages import Html, Page
 from paceline.terminal.text import printable_lines
 from paceline_core.errors import SpecError
 from paceline_core.launch import Launch, replicas
+from paceline_core.status import Status
 
 ENDPOINTS = "endpoints.json"  # In the run folder, which only its owner can read.
 OWN_PATH = re.compile(r"/[\w-]{16,}/")  # Too long to guess.
@@ -30,7 +31,7 @@ class WatchPage:
     def __init__(
         self,
         launch: Launch,
-        status: Callable[[], dict[str, Any]],
+        status: Callable[[], Status],
         history: StepHistory,
         code: Callable[[], dict[str, Any]] = dict,
     ) -> None:
@@ -70,7 +71,7 @@ class WatchPage:
     def _make(self, logs: bool) -> Html:
         from paceline.reports import live, rendering  # Imported late: most trainings are never watched.
 
-        status = status_answer.read(self._status(), "this training")
+        status = status_answer.read(self._status().to_json(), "this training")
         code = CodeProfile.model_validate(self._code()).views
         with self._history.drawn() as drawn:
             return Html(live.page(self._spec, status, drawn, self._logs if logs else (), code), rendering.policy())

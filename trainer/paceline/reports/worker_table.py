@@ -8,8 +8,8 @@ from rich.table import Table
 from rich.text import Text
 
 from paceline.reports import formatting
-from paceline.reports.status_answer import Status, WorkerAnswer
 from paceline_core import palette
+from paceline_core.status import Status, WorkerStatus
 
 BAR = 16  # Width of the phase bar, in characters.
 LETTERS = {phase: (phase[0], colour) for phase, colour in palette.PHASES.items()}  # phase -> (letter, colour)
@@ -20,10 +20,10 @@ class Column:
     """One table column. If the table is too wide, the column with the highest `rank` is dropped first."""
 
     title: str
-    value: Callable[[WorkerAnswer], str | Text]
+    value: Callable[[WorkerStatus], str | Text]
     rank: int
     left: bool = False
-    empty: Callable[[WorkerAnswer], bool] = lambda _: False  # A column that is empty for every worker is omitted.
+    empty: Callable[[WorkerStatus], bool] = lambda _: False  # A column that is empty for every worker is omitted.
 
 
 COLUMNS = (
@@ -40,7 +40,7 @@ COLUMNS = (
 )
 
 
-def table(status: Status, width: int, workers: Sequence[WorkerAnswer] | None = None, title: str = "") -> Table:
+def table(status: Status, width: int, workers: Sequence[WorkerStatus] | None = None, title: str = "") -> Table:
     """Return a table with one row per worker, by default for all in rank order. Columns that do not fit are dropped."""
     shown = status.workers if workers is None else workers
     columns = [c for c in COLUMNS if not all(c.empty(w) for w in status.workers)]
@@ -67,7 +67,7 @@ def bar(phases: Mapping[str, float]) -> Text:
     return text
 
 
-def legend(workers: Sequence[WorkerAnswer]) -> Text:
+def legend(workers: Sequence[WorkerStatus]) -> Text:
     """Return a legend of the letters that appear in these workers' bars."""
     letters = {letter for w in workers for letter in bar(w.phases).plain}
     present = [(phase, *style) for phase, style in LETTERS.items() if style[0] in letters]
@@ -75,7 +75,7 @@ def legend(workers: Sequence[WorkerAnswer]) -> Text:
     return Text("  ").join(parts)
 
 
-def _table(columns: Sequence[Column], workers: Sequence[WorkerAnswer], title: str) -> Table:
+def _table(columns: Sequence[Column], workers: Sequence[WorkerStatus], title: str) -> Table:
     result = Table(title=Text(title) if title else None, title_justify="left", expand=False)
     for column in columns:
         result.add_column(column.title, justify="left" if column.left else "right", no_wrap=column.title != "note")

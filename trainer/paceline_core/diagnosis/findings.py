@@ -4,6 +4,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
 
+from paceline_core.bounds import Count, Number, Ranks
 from paceline_core.number_ranges import ranges
 
 LISTED = 3  # Workers that a sentence names one by one.
@@ -36,7 +37,7 @@ class Location:
     """A line of code."""
 
     file: str
-    line: int
+    line: Count
     function: str
 
     def __str__(self) -> str:
@@ -47,10 +48,10 @@ class Location:
 class Finding:
     """One cause of lost time. No second is counted in two findings."""
 
-    cause: Cause
-    workers: tuple[int, ...]  # Empty if no particular worker is at fault.
+    cause: str  # A Cause, unless a newer trainer reported it.
+    workers: Ranks  # Empty if no particular worker is at fault.
     node: str | None  # The node that all of these workers run on.
-    cost: float  # The share of the step time that would be saved without this cause.
+    cost: Number  # The share of the step time that would be saved without this cause.
     evidence: str
     advice: str
     stage: int | None = None  # The pipeline stage with the most work.

@@ -17,6 +17,7 @@ from paceline_core import limits, stalls
 from paceline_core.errors import WorkerHung
 from paceline_core.launch import Launch
 from paceline_core.number_ranges import ranges
+from paceline_core.status import StallStatus
 
 POLL_SECONDS = 0.5
 log = logging.getLogger("paceline")
@@ -43,7 +44,7 @@ class StallMonitor:
         self._to_replace: dict[tuple[int, int], str] = {}  # The reason, by worker and incarnation.
         self._announced: tuple[int, ...] | None = None  # The hung workers of the current stall.
         self._polled = 0.0
-        self.current: dict[str, Any] | None = None  # The stall's entry in /status.
+        self.current: StallStatus | None = None  # The stall's entry in /status.
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Receive a worker's reports until it continues. Each answer says whether it must exit."""
@@ -103,7 +104,7 @@ class StallMonitor:
             self.current = None
             log.warning("the stall is over")
         else:
-            self.current = {"message": f"{stall.headline()}: {stall.where()}", "hung": ranges(stall.hung)}
+            self.current = StallStatus(f"{stall.headline()}: {stall.where()}", ranges(stall.hung))
             log.warning("%s", stall.log_text())
 
     def _is_blocked(self, stall: Stall, present: int) -> bool:

@@ -14,13 +14,15 @@ from rich.spinner import Spinner
 
 from paceline.reports import formatting
 from paceline.reports import status_answer as answers
-from paceline.reports.status_answer import FindingAnswer, OddLossAnswer, Status, VerdictAnswer, selection
+from paceline.reports.status_answer import selection
 from paceline.reports.worker_table import legend, table
 from paceline.telemetry import json_text
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import own_command, printable
 from paceline_core import shortfalls
+from paceline_core.diagnosis.findings import Finding
 from paceline_core.errors import SpecError
+from paceline_core.status import LossNotFinite, Status, Verdict
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
 # every GROWS_SECONDS, up to MAX_PLAIN_SECONDS.
@@ -256,15 +258,15 @@ def summary(result: Mapping[str, Any]) -> list[str]:
         for worker, steps in (result.get("gradients_not_finite") or {}).items()
     ]
     non_finite = result.get("loss_not_finite")
-    loss = OddLossAnswer.model_validate(non_finite) if non_finite else None
+    loss = answers.read_part(LossNotFinite, non_finite) if non_finite else None
     lines += formatting.not_finite(loss, result.get("weights_not_finite"))
     lines += shortfalls.describe(
         result.get("skipped_updates", 0), result.get("failed_saves", 0), result.get("save_error")
     )
     lines += [entry["message"] for entry in result.get("quarantined") or ()]
     lines += [f"warning: {message}" for message in result.get("warnings", ())]
-    findings = [FindingAnswer.model_validate(finding) for finding in result.get("findings", ())]
-    verdict = VerdictAnswer.model_validate(result["verdict"]) if result["verdict"] else None
+    findings = [answers.read_part(Finding, finding) for finding in result.get("findings", ())]
+    verdict = answers.read_part(Verdict, result["verdict"]) if result["verdict"] else None
     found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
     for statement, advice in found:
         lines += [statement, f"  {advice}"] if advice else [statement]

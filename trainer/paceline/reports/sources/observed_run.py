@@ -5,8 +5,9 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from paceline.manifest.scripts import Script
-from paceline.reports.status_answer import MAX_NAMES, Answer, Count, Message
+from paceline.reports.status_answer import Answer, Count, Message
 from paceline_core import validation
+from paceline_core.bounds import MAX_NAMES
 from paceline_core.spec import TrainingSpec
 
 

@@ -2,28 +2,21 @@
 
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BeforeValidator, Field, ValidationError
+from pydantic import AfterValidator, Field, PlainValidator
 
-from paceline.reports.status_answer import (
-    MAX_NAMES,
-    MAX_WORKERS,
-    Answer,
-    Clean,
-    Count,
-    GoodputAnswer,
-    Number,
-    NumberOrNone,
-)
+from paceline.reports.status_answer import Answer, Clean, Count, Number, NumberOrNone, read_part
 from paceline.terminal.text import printable, printable_lines
+from paceline_core.bounds import MAX_NAMES, MAX_WORKERS
+from paceline_core.status import GoodputStatus
 
 MAX_MESSAGE = 2000  # characters
 TRACEBACK_LINES = 200
 
 
-def _goodput(value: Any) -> GoodputAnswer | None:
+def _goodput(value: Any) -> GoodputStatus | None:
     try:
-        return GoodputAnswer.model_validate(value)
-    except ValidationError:
+        return read_part(GoodputStatus, value)
+    except ValueError:
         return None  # The run ended before its server reported goodput.
 
 
@@ -51,7 +44,7 @@ class RunResult(Answer):
     strategy: Clean | None = None
     started: Clean | None = None
     duration_seconds: NumberOrNone = None
-    goodput: Annotated[GoodputAnswer | None, BeforeValidator(_goodput)] = None
+    goodput: Annotated[GoodputStatus | None, PlainValidator(_goodput)] = None
     error: RunFailure | None = None
     restarts: tuple[RestartAnswer, ...] = ()
     weights_sha256: Clean | None = None

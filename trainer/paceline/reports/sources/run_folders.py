@@ -19,10 +19,10 @@ from paceline.reports.sources import local_process
 from paceline.reports.sources.observed_run import Observed
 from paceline.reports.sources.run_files import Endpoints, RunResult
 from paceline.reports.sources.training_source import Process, Snapshot
-from paceline.reports.status_answer import Status
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
 from paceline_core.spec import DistributedTraining
+from paceline_core.status import Status
 
 T = TypeVar("T", bound=BaseModel)
 RUNS = Path("runs")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from paceline.reports.status_answer import GoodputAnswer, Status
+from paceline_core.status import GoodputStatus, Status
 
 
 @dataclass(frozen=True)
@@ -15,7 +15,7 @@ class Snapshot:
     phase: str
     message: str = ""
     status: Status | None = None
-    goodput: GoodputAnswer | None = None  # Over its whole lifetime, including restarts, if that is recorded.
+    goodput: GoodputStatus | None = None  # Over its whole lifetime, including restarts, if that is recorded.
     ended: bool = False  # The state is final.
     lost: bool = False  # No source of the state responds.
 

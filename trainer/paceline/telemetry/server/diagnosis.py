@@ -18,6 +18,7 @@ from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Samples
 from paceline_core.knobs import Knobs
+from paceline_core.status import Status, Verdict
 
 STALE_UPDATES = 1.0  # The smallest difference that counts.
 AS_SLOW = 0.9  # The straggler keeps that role while it costs this share of what the worst worker does.
@@ -75,7 +76,7 @@ class Diagnosis:
         """Update the metrics with the findings for the recent steps. `now` is Unix time."""
         with self._lock:
             findings = self._analysis.recent_findings()
-            costs = Counter[Cause]()
+            costs = Counter[str]()
             for finding in findings:
                 costs[finding.cause] += finding.cost  # type: ignore[assignment]
             for cause in Cause:
@@ -84,26 +85,22 @@ class Diagnosis:
             if named := self._recent_straggler(findings, now):
                 self._metrics.set(metrics.STRAGGLER, named[1].cost, str(named[0]), str(named[1].cause))
 
-    def to_json(self, recent: Tally, whole: Tally, now: float) -> dict[str, Any]:
-        """Return the fields of /status, given the workers' lags in the recent rounds and in all of them."""
+    def fill(self, status: Status, recent: Tally, whole: Tally, now: float) -> None:
+        """Set the findings and verdicts of /status, given the workers' lags in the recent rounds and in all of them."""
         with self._lock:
-            findings = self._analysis.recent_findings()
-            overall = self._analysis.overall_findings()
-            verdict = _verdict(self._recent_straggler(findings, now), recent)
-            return {
-                "findings": [asdict(finding) for finding in findings],
-                "overall_findings": [asdict(finding) for finding in overall],
-                "verdict": verdict and verdict | {"since": self._since},
-                "overall_verdict": _verdict(self._worst(overall, None), whole),
-            }
+            status.findings = tuple(self._analysis.recent_findings())
+            status.overall_findings = tuple(self._analysis.overall_findings())
+            straggler = self._recent_straggler(status.findings, now)
+            status.verdict = _verdict(straggler, recent, self._since)
+            status.overall_verdict = _verdict(self._worst(status.overall_findings, None), whole)
 
-    def of_workers(self, workers: Workers, findings: Sequence[Mapping[str, Any]]) -> dict[int, tuple[list[str], Cause]]:
-        """Return the verdicts and their cause for each worker that has any. `findings` comes from `to_json`."""
-        causes = {worker: finding["cause"] for finding in reversed(findings) for worker in finding["workers"]}
+    def of_workers(self, workers: Workers, findings: Sequence[Finding]) -> dict[int, tuple[tuple[str, ...], str]]:
+        """Return the verdicts and their cause for each worker that has any."""
+        causes = {worker: finding.cause for finding in reversed(findings) for worker in finding.workers}
         if self._waits_for_all or not causes:
-            return {worker: ([MAKES_WAIT], cause) for worker, cause in causes.items()}
+            return {worker: ((MAKES_WAIT,), cause) for worker, cause in causes.items()}
         stale = outstanding({worker: mean(stats.contended) for worker, stats in workers.items()}, STALE_UPDATES)
-        return {worker: ([SLOW, STALE] if worker in stale else [SLOW], cause) for worker, cause in causes.items()}
+        return {worker: ((SLOW, STALE) if worker in stale else (SLOW,), cause) for worker, cause in causes.items()}
 
     def _recent_straggler(self, findings: Sequence[Finding], now: float) -> tuple[int, Finding] | None:
         named = self._worst(findings, self._straggler)
@@ -141,7 +138,7 @@ def _view(worker: int | None, sampled: Sequence[Samples]) -> dict[str, Any]:
     }
 
 
-def _verdict(named: tuple[int, Finding] | None, lags: Tally) -> dict[str, Any] | None:
+def _verdict(named: tuple[int, Finding] | None, lags: Tally, since: float | None = None) -> Verdict | None:
     """Return the `verdict` of /status, which operators and scripts of earlier releases read."""
     if named is None:
         return None
@@ -149,11 +146,12 @@ def _verdict(named: tuple[int, Finding] | None, lags: Tally) -> dict[str, Any] |
     total = sum(lags.lag.values())
     lag = max(0.0, lags.lag[worker])
     rounds = max(1, lags.rounds)
-    return {
-        "worker": worker,
-        "lag_share": min(1.0, lag / total) if total > 0 else 0.0,
-        "lag_seconds": lag / rounds,
-        "round_seconds": max(0.0, lags.seconds) / rounds,
-        "cost": finding.cost,
-        "cause": finding.cause,
-    }
+    return Verdict(
+        worker=worker,
+        lag_share=min(1.0, lag / total) if total > 0 else 0.0,
+        lag_seconds=lag / rounds,
+        round_seconds=max(0.0, lags.seconds) / rounds,
+        cost=finding.cost,
+        cause=finding.cause,
+        since=since,
+    )

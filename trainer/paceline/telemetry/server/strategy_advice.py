@@ -4,8 +4,6 @@ import logging
 import threading
 import time
 from collections.abc import Mapping
-from dataclasses import asdict
-from typing import Any
 
 from paceline.telemetry.server.worker_statistics import WorkerStatistics
 from paceline_core import advice
@@ -30,7 +28,7 @@ class StrategyAdvice:
         self._lock = threading.Lock()
         self._found: advice.Advice | None = None
 
-    def current(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> dict[str, Any] | None:
+    def current(self, workers: Mapping[int, WorkerStatistics], someone_waits: bool) -> advice.Advice | None:
         """Return the advice for /status, or None if no worker waits or no other strategy is worthwhile.
 
         The simulation runs in a background thread, so this call does not block.
@@ -44,7 +42,7 @@ class StrategyAdvice:
                 if times is not None:
                     self._due = now + EVERY_SECONDS
                     threading.Thread(target=self._estimate, args=(times,), name="advice", daemon=True).start()
-        return asdict(self._found) if self._found else None
+        return self._found
 
     def _estimate(self, times: StepTimes) -> None:
         try:

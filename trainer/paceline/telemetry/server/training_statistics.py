@@ -4,7 +4,7 @@ import statistics
 import threading
 import time
 from collections.abc import Mapping, Sequence, Set
-from typing import Any, Protocol
+from typing import Protocol
 
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
@@ -22,6 +22,7 @@ from paceline_core.attribution import Lags, Round, Tally, by_arrival, by_wait
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.finiteness import NONFINITE
 from paceline_core.launch import Launch
+from paceline_core.status import Status, WorkerStatus
 
 ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodput.
 ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
@@ -43,11 +44,12 @@ class TrainingStatistics:
     """The measurements of one training. They decide nothing.
 
     The thread that orders an update records it, each report connection's thread records that worker's steps, and HTTP
-    threads call `to_json`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
+    threads call `status`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
     """
 
     def __init__(self, launch: Launch, instruments: Instruments, roster: Roster, history: History) -> None:
         spec = launch.spec
+        self._launch = launch
         self._in_ring = spec.ring
         self._knobs = spec.knobs
         self._metrics = instruments
@@ -175,36 +177,33 @@ class TrainingStatistics:
         with self._lock:
             self._time.end(self.updated, time.monotonic())
 
-    def to_json(self, is_running: bool = True) -> dict[str, Any]:
-        """Return the measured fields of /status. Updates wait only while a few workers are copied."""
+    def status(self, is_running: bool = True) -> Status:
+        """Return /status with its measured fields. Updates wait only while a few workers are copied."""
         ranks = range(len(self.workers))
+        spec = self._launch.spec
+        status = Status(workers=(), training=self._launch.training, topology=str(spec.topology), strategy=spec.mode)
         with self._lock:
-            version = self.version
-            updates = {"applied_updates": self.applied_updates, "skipped_updates": self.skipped_updates}
+            status.version = self.version
+            status.applied_updates = self.applied_updates
+            status.skipped_updates = self.skipped_updates
             recent_lags = self.lags.recent.copy()
             all_lags = self.lags.whole.copy()
-            goodput = self._time.goodput.to_json()
+            status.goodput = self._time.goodput.status()
             lag = sum(self.lags.recent.lag.values())
             copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
         for first in ranks[COPIED_AT_ONCE::COPIED_AT_ONCE]:
             time.sleep(0)  # Locks are not fair, so let a waiting update run.
             with self._lock:
                 copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
-        workers = {entry["worker"]: stats for entry, stats in copies}
-        diagnosis = self.diagnosis.to_json(recent_lags, all_lags, time.time())
-        verdicts = self.diagnosis.of_workers(workers, diagnosis["findings"])
-        entries = []
+        workers = {entry.worker: stats for entry, stats in copies}
+        self.diagnosis.fill(status, recent_lags, all_lags, time.time())
+        verdicts = self.diagnosis.of_workers(workers, status.findings)
         for entry, stats in copies:
-            names, cause = verdicts.get(entry["worker"], ([], None))
-            entries.append(entry | stats.to_json() | {"verdicts": names, "cause": cause})
-        return {
-            "version": version,
-            **updates,
-            "goodput": goodput,
-            "workers": entries,
-            **diagnosis,
-            "advice": self._advice.current(workers, diagnosis["verdict"] is not None and is_running),
-        }
+            stats.fill(entry)
+            entry.verdicts, entry.cause = verdicts.get(entry.worker, ((), None))
+        status.workers = tuple(entry for entry, _ in copies)
+        status.advice = self._advice.current(workers, status.verdict is not None and is_running)
+        return status
 
     def step_seconds(self) -> list[float]:
         """Return the typical step time of each worker that has made a step."""
@@ -276,13 +275,13 @@ class TrainingStatistics:
         self._history.updated(self.version, self.lags.whole)
         self._export_due = True
 
-    def _copy(self, worker: int, lag: float) -> tuple[dict[str, Any], WorkerStatistics]:
+    def _copy(self, worker: int, lag: float) -> tuple[WorkerStatus, WorkerStatistics]:
         """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""
         lags = self.lags.recent
-        entry = {
-            "worker": worker,
-            "lag_seconds": lags.lag[worker] / lags.rounds if lags.rounds else None,
-            "lag_share": min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
-            "last_arrivals": lags.last[worker],
-        }
+        entry = WorkerStatus(
+            worker=worker,
+            lag_seconds=lags.lag[worker] / lags.rounds if lags.rounds else None,
+            lag_share=min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
+            last_arrivals=lags.last[worker],
+        )
         return entry, self.workers[worker].copy()

@@ -6,12 +6,12 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import repeat
-from typing import Any
 
 from paceline.telemetry.reported_step import ReportedStep
 from paceline_core import advice
 from paceline_core.attribution import PHASES
 from paceline_core.finiteness import NONFINITE
+from paceline_core.status import WorkerStatus
 
 # The most and fewest steps kept per worker, and the budget for all workers together.
 MAX_STEPS = 200
@@ -56,13 +56,16 @@ class RecentSteps:
         """Return the mean duration of each phase, in seconds."""
         return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=False)} if self._steps else {}
 
-    def more(self) -> dict[str, float | None]:
-        """Return the means of MORE. A count of 0 means that it was not measured."""
+    def fill(self, entry: WorkerStatus) -> None:
+        """Set the means of MORE in a worker's entry. A count of 0 means that it was not measured."""
         if not self._steps:
-            return dict.fromkeys(MORE)
+            return
         between, paused, size, samples = (max(0.0, total) / len(self) for total in self._sums[-len(MORE) :])
         rate = samples * len(self) / self._sums[0] if self._sums[0] > 0 else 0.0
-        return dict(zip(MORE, (between, paused, size or None, rate or None), strict=True))
+        entry.between_steps_seconds = between
+        entry.garbage_collection_seconds = paused
+        entry.input_size = size or None
+        entry.samples_a_second = rate or None
 
     def wall(self) -> float | None:
         """Return the median wall time of a step."""
@@ -139,21 +142,19 @@ class WorkerStatistics:
             if len(self.reported) < MAX_REPORTED or name in self.reported:
                 self.reported[str(name)[:NAME_LENGTH]] = float(value)
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the fields of the worker's entry in /status that follow from its own statistics."""
-        return {
-            "step": self.step,
-            "loss": self.loss,
-            "step_seconds": self.steps.wall(),
-            "latency_seconds": self.steps.latency(),
-            "staleness": mean(self.staleness),
-            "applied": self.applied,
-            "rejected": self.rejected.total(),
-            "rejected_by_reason": dict(self.rejected),
-            "phases": self.steps.phases(),
-            **self.steps.more(),
-            "reported": self.reported,
-        }
+    def fill(self, entry: WorkerStatus) -> None:
+        """Set the fields of the worker's entry in /status that follow from its own statistics."""
+        entry.step = self.step
+        entry.loss = self.loss
+        entry.step_seconds = self.steps.wall()
+        entry.latency_seconds = self.steps.latency()
+        entry.staleness = mean(self.staleness)
+        entry.applied = self.applied
+        entry.rejected = self.rejected.total()
+        entry.rejected_by_reason = dict(self.rejected)
+        entry.phases = self.steps.phases()
+        entry.reported = dict(self.reported)
+        self.steps.fill(entry)
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, or nothing while there are too few steps for a verdict."""
