@@ -51,7 +51,7 @@ class Cluster:
 
     async def create(self, name: str, workers: int) -> None:
         """A training with one server; it says that it trains."""
-        told = {"strategy": "Asynchronous", "workers": [], "verdict": None, "missing": []}
+        told = {"strategy": "Asynchronous", "workers": [{"worker": 0}], "verdict": None, "missing": []}
         self.kubelet.pages.odd[name] = json.dumps(told).encode()
         spec = {
             "topology": "ParameterServer",

@@ -6,11 +6,11 @@ import pytest
 from kubernetes.aio import client
 
 from paceline_operator.decisions import status
-from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.observability.news import news
 from tests.operator.api import Api, Operator, answer, run, running
 from tests.operator.builders import NOW, Scene, a_spec
 from tests.support.operator_status import condition, status_of
+from tests.support.operator_training_answer import progress_of
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
 FAILING = "CheckpointFailing"
@@ -28,7 +28,7 @@ def follow(*reports: dict[str, Any] | None) -> tuple[dict[str, Any], list[str]]:
     before = status_of(scene)
     events = []
     for checkpoint in reports:
-        progress = TrainingProgress.from_status(answer(10, checkpoint=checkpoint), NOW) if checkpoint else None
+        progress = progress_of(answer(10, checkpoint=checkpoint), NOW) if checkpoint else None
         after = status_of(scene, progress, before)
         events += [text for *event, text in news(before, after) if event == ["Warning", "CheckpointFailed"]]
         before = after

@@ -7,9 +7,9 @@ from typing import Any
 
 import yaml
 
+from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions.goodput import Ledger, TimeSpent
 from paceline_operator.decisions.persisted_state import Delay, Failure
-from paceline_operator.decisions.training_answer import CheckpointReport
 from paceline_operator.definition import crd, status_schema
 from tests.operator.builders import NOW, Scene, a_spec
 from tests.support.operator_status import SLOW, status_of
@@ -54,7 +54,7 @@ def test_printer_columns_of_a_running_training() -> None:
     before = status_of(scene)
     scene.now += 60
     spent = TimeSpent({"productive": 40.0}, 12, scene.now)
-    progress = replace(SLOW, time_spent=spent, checkpoint=CheckpointReport(10, scene.now))
+    progress = replace(SLOW, time_spent=spent, checkpoint=CheckpointStatus(10, scene.now))
     resource = {"metadata": {"creationTimestamp": "2026-11-24T10:00:00Z"}, "status": status_of(scene, progress, before)}
     columns = crd.crd()["spec"]["versions"][0]["additionalPrinterColumns"]
     row = {c["name"]: at(c["jsonPath"], resource) for c in columns}

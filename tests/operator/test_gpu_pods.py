@@ -14,6 +14,7 @@ from tests.operator.api import answer
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
 from tests.support.operator_pods import environment
 from tests.support.operator_status import condition, status_of
+from tests.support.operator_training_answer import progress_of
 
 GPU = "nvidia.com/gpu"
 
@@ -93,7 +94,7 @@ def test_unused_gpu_sets_a_condition_and_one_event(reported: list[Any], events: 
     before = status_of(scene)
     posted = []
     for worker in reported:
-        after = status_of(scene, TrainingProgress.from_status(answer(10) | {"gpu_unused": worker}, NOW), before)
+        after = status_of(scene, progress_of(answer(10) | {"gpu_unused": worker}, NOW), before)
         posted += [text for *event, text in news(before, after) if event == ["Warning", "TrainingOnCpu"]]
         before = after
     assert len(posted) == events

@@ -8,20 +8,21 @@ import pytest
 from kubernetes.aio import client
 
 from paceline_core.launch import NEWEST, Launch, Role
+from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions import resumption, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import End
 from paceline_operator.decisions.persisted_state import PersistedState
-from paceline_operator.decisions.training_answer import CheckpointReport, TrainingProgress
 from paceline_operator.objects import pods
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
 from tests.support.operator_decide import settle
 from tests.support.operator_pods import environment
 from tests.support.operator_status import SLOW, status_of
+from tests.support.operator_training_answer import progress_of
 
 SAVES = {"everySteps": 50, "to": "/checkpoints"}
-SAVED = CheckpointReport(150, NOW, 12)
+SAVED = CheckpointStatus(150, NOW, 12)
 TOLD = {"step": 150, "time": NOW, "updates_since": 12, "failed": 2, "resumed_from": 100}
 
 
@@ -84,7 +85,7 @@ def test_status_keeps_the_latest_reported_checkpoint() -> None:
     scene.state = replace(scene.state, attempt=1)
     assert status_of(scene, None, first)["checkpoint"] == first["checkpoint"], "in a new attempt too"
     assert status_of(scene, SLOW, first)["checkpoint"] == first["checkpoint"], "an answer of an older trainer"
-    none = status_of(scene, replace(SLOW, checkpoint=CheckpointReport(failed=1)), first)
+    none = status_of(scene, replace(SLOW, checkpoint=CheckpointStatus(failed=1)), first)
     assert none["checkpoint"] == {"failedSaves": 1}
     assert "checkpoint" not in status_of(Scene().running(), replace(SLOW, checkpoint=SAVED)), "it saves none"
 
@@ -96,21 +97,21 @@ def test_status_keeps_the_latest_reported_checkpoint() -> None:
         (saving(), None, "The training restarts from the beginning, because no checkpoint has been saved yet"),
         (
             saving(),
-            CheckpointReport(failed=3),
+            CheckpointStatus(failed=3),
             "The training restarts from the beginning, because no checkpoint has been saved yet",
         ),
         (saving("Auto"), None, "The training resumes from its latest checkpoint, if there is one"),
         (saving(), SAVED, "The training resumes from the checkpoint at step 150 (12 updates are repeated)"),
         (
             saving(),
-            CheckpointReport(150, NOW, 1),
+            CheckpointStatus(150, NOW, 1),
             "The training resumes from the checkpoint at step 150 (1 update is repeated)",
         ),
-        (saving(), CheckpointReport(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
+        (saving(), CheckpointStatus(150, NOW, 0), "The training resumes from the checkpoint at step 150"),
     ],
 )
 def test_restart_message_names_the_resume_point(
-    raw: dict[str, Any], report: CheckpointReport | None, expected: str
+    raw: dict[str, Any], report: CheckpointStatus | None, expected: str
 ) -> None:
     scene = Scene(raw).running()
     before = status_of(scene, replace(SLOW, checkpoint=report))
@@ -154,25 +155,25 @@ def test_resumed_and_suspended_messages_name_the_checkpoint() -> None:
     )
 
 
-SAID: dict[str, Any] = {"workers": [], "verdict": None, "missing": []}
+SAID: dict[str, Any] = {"workers": [{"worker": 0}], "verdict": None, "missing": []}
 
 
 @pytest.mark.parametrize(
     ("report", "expected"),
     [
-        (TOLD, CheckpointReport(150, NOW, 12, 2, 100)),
-        ({"step": None, "time": None, "updates_since": None, "failed": 0, "resumed_from": None}, CheckpointReport()),
+        (TOLD, CheckpointStatus(150, NOW, 12, 2, 100)),
+        ({"step": None, "time": None, "updates_since": None, "failed": 0, "resumed_from": None}, CheckpointStatus()),
         (None, None),
         (7, None),
         ({"step": -1}, None),
         ({"step": True}, None),
         ({"step": "150"}, None),
         ({"step": 1, "failed": "many"}, None),
-        ({"step": 1, "time": 1e300}, CheckpointReport(1)),
+        ({"step": 1, "time": 1e300}, CheckpointStatus(1)),
     ],
 )
-def test_checkpoint_report_from_a_pod_is_validated(report: Any, expected: CheckpointReport | None) -> None:
-    parsed = TrainingProgress.from_status(SAID | {"checkpoint": report}, NOW).checkpoint
+def test_checkpoint_report_from_a_pod_is_validated(report: Any, expected: CheckpointStatus | None) -> None:
+    parsed = progress_of(SAID | {"checkpoint": report}, NOW).checkpoint
     assert parsed == expected
     scene = Scene(saving()).running().fail("ps-0", details={"kind": "PeerLost", "checkpoint": report})
     assert training_answer.checkpoint_at_failure(scene.observed.pods) == expected

@@ -10,6 +10,7 @@ from paceline_operator.observability.news import news
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import settle
 from tests.support.operator_status import status_of
+from tests.support.operator_training_answer import progress_of
 from tests.support.run_builders import a_status
 
 TRAINING = TrainingProgress(step=12, training=True)
@@ -30,14 +31,14 @@ MESSAGE = "worker-1 has made no progress for 300 s, while worker-0 waits: worker
     ids=range(7),
 )
 def test_stall_report_is_optional_and_sanitized(fields: dict[str, Any], expected: str | None) -> None:
-    assert TrainingProgress.from_status(a_status() | fields, 0.0).stall == expected
+    assert progress_of(a_status() | fields, 0.0).stall == expected
 
 
 @pytest.mark.parametrize(
     ("hung", "ranks"), [("0-1", {0, 1}), ("", set()), (None, set()), ("0-99999", set()), (1, set())]
 )
 def test_hung_ranks_are_optional_and_validated(hung: Any, ranks: set[int]) -> None:
-    assert TrainingProgress.from_status(a_status() | {"stall": {"hung": hung}}, 0.0).hung == ranks
+    assert progress_of(a_status() | {"stall": {"hung": hung}}, 0.0).hung == ranks
 
 
 def test_stall_emits_one_event_and_clears() -> None:

@@ -3,19 +3,21 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from paceline_core.advice import Advice
 from paceline_core.diagnosis.findings import Cause
+from paceline_core.status import Verdict
 from paceline_operator.decisions import status, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.goodput import TimeSpent
 from paceline_operator.decisions.observe import End, Trouble, seconds
 from paceline_operator.decisions.persisted_state import PersistedState
-from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
+from paceline_operator.decisions.training_answer import SlowWorker, TrainingProgress
 from tests.operator.builders import NOW, Scene, a_spec
 from tests.support.operator_status import SLOW, STRAGGLER, condition, status_of
 
-WHOLE = Straggler("worker-2", 0.97, 0.028, 0.042, 0.4, Cause.COMPUTE, since=1_764_000_190.0)
+WHOLE = Verdict(2, 0.97, 0.028, 0.042, 0.4, Cause.COMPUTE, since=1_764_000_190.0)
 
 
 def test_running_status_shows_progress_and_straggler() -> None:
@@ -46,7 +48,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=replace(WHOLE, cause=Cause.DATA, since=None)),
+            TrainingProgress(straggler=structs.replace(WHOLE, cause=Cause.DATA, since=None)),
             (
                 "True",
                 "SlowData",
@@ -55,7 +57,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=replace(STRAGGLER, cause=Cause.SEND)),
+            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=Cause.SEND)),
             (
                 "True",
                 "SlowSend",
@@ -63,7 +65,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=replace(STRAGGLER, cause=Cause.UNKNOWN, cost=0.0)),
+            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=Cause.UNKNOWN, cost=0.0)),
             (
                 "True",
                 "SlowWorker",
@@ -72,11 +74,11 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(slow_worker=SlowWorker("worker-3", stale=True, cause=Cause.COMPUTE)),
+            TrainingProgress(slow_worker=SlowWorker(3, stale=True, cause=Cause.COMPUTE)),
             ("False", "NobodyWaits", "worker-3 is slow and stale, but nobody waits for it; cause: computing"),
         ),
         (
-            TrainingProgress(slow_worker=SlowWorker("worker-3", stale=False)),
+            TrainingProgress(slow_worker=SlowWorker(3, stale=False)),
             ("False", "NobodyWaits", "worker-3 is slow, but nobody waits for it"),
         ),
         (TrainingProgress(), ("False", "NobodyWaits", "no worker makes the others wait")),
@@ -90,7 +92,7 @@ def test_straggling_condition_has_worker_cost_and_cause(
     straggling = condition(new_status, "Straggling")
     assert (straggling["status"], straggling["reason"], straggling["message"]) == expected
     slow_worker = progress.straggler or progress.slow_worker
-    assert new_status.get("slowestWorker") == (slow_worker.worker if slow_worker else None)
+    assert new_status.get("slowestWorker") == (f"worker-{slow_worker.worker}" if slow_worker else None)
 
 
 def test_straggler_survives_missed_polls_but_not_restarts() -> None:

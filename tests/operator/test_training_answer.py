@@ -9,12 +9,13 @@ import pytest
 from paceline_core.advice import Advice
 from paceline_core.diagnosis.findings import Cause
 from paceline_core.modes import MODES
+from paceline_core.status import Verdict
 from paceline_operator.decisions import training_answer
 from paceline_operator.decisions.goodput import TimeSpent
-from paceline_operator.decisions.training_answer import SlowWorker, Straggler, TrainingProgress
+from paceline_operator.decisions.training_answer import SlowWorker, TrainingProgress
 from tests.operator.builders import Scene
 from tests.support.operator_status import STRAGGLER, condition, status_of
-from tests.support.operator_training_answer import FOUND
+from tests.support.operator_training_answer import FOUND, progress_of
 
 AT = 1_764_000_000.0
 GOODPUT = {"seconds": 9.0, "productive": 5.0, "lost": {"startup": 3.0, "straggler": 1.0}}
@@ -26,9 +27,7 @@ def a_response(**worker: Any) -> dict[str, Any]:
 
 
 def test_status_from_an_older_trainer_is_parsed() -> None:
-    progress = TrainingProgress.from_status(
-        a_response() | {"verdict": {"worker": 1, "lag_share": 0.9, "lag_seconds": 0.03}}, AT
-    )
+    progress = progress_of(a_response() | {"verdict": {"worker": 1, "lag_share": 0.9, "lag_seconds": 0.03}}, AT)
     assert progress == TrainingProgress(3, 9, 0.5, {"a": 1.0}, STRAGGLER, None, None, True)
     assert progress.time_spent == TimeSpent(None, 3, AT)
 
@@ -40,8 +39,8 @@ def a_finding(cause, workers, **more):
 @pytest.mark.parametrize("cause", ["script", "settings"])
 def test_longest_location_reaches_the_status_and_replaces_no_worker(cause):
     location = {"file": "f" * 120, "line": 71, "function": "g" * 120}
-    findings = [a_finding(cause, [1], location=location, evidence="e" * 650), a_finding(cause, [], location="bad")]
-    progress = TrainingProgress.from_status(a_response() | {"findings": findings}, AT)
+    findings = [a_finding(cause, [1], location=location, evidence="e" * 650), a_finding(cause, [])]
+    progress = progress_of(a_response() | {"findings": findings}, AT)
     first, second = status_of(Scene().running(), progress)["findings"]
     assert (first["location"], first["evidence"]) == (location, "e" * 650)
     assert "location" not in second
@@ -55,7 +54,7 @@ def test_findings_reach_the_status_at_a_bounded_size():
         a_finding("uneven_batches", []),
         a_finding("data", []),
     ]
-    progress = TrainingProgress.from_status(a_response() | {"findings": findings}, AT)
+    progress = progress_of(a_response() | {"findings": findings}, AT)
     assert status_of(Scene().running(), progress)["findings"] == [
         a_finding("compute", "5,000 workers", node="gpu-7", cost=0.31, evidence="e" * 799),
         {"cause": "uneven_batches", "cost": 0.31, "evidence": "e", "advice": "a"},
@@ -63,10 +62,19 @@ def test_findings_reach_the_status_at_a_bounded_size():
 
 
 @pytest.mark.parametrize(
-    "findings", [None, "text", [None], [{}], [a_finding("data", [-1])], [a_finding("data", [], cost=7)]]
+    "findings",
+    [
+        None,
+        "text",
+        [None],
+        [{}],
+        [a_finding("data", [-1])],
+        [a_finding("data", [], cost=7)],
+        [a_finding("data", [], location="bad")],
+    ],
 )
 def test_invalid_findings_are_left_out(findings):
-    assert TrainingProgress.from_status(a_response() | {"findings": findings}, AT).findings == ()
+    assert progress_of(a_response() | {"findings": findings}, AT).findings == ()
 
 
 @pytest.mark.parametrize(
@@ -83,7 +91,7 @@ def test_invalid_findings_are_left_out(findings):
 )
 def test_only_causes_of_a_machine_get_a_worker_replaced(findings, rank):
     verdict = FOUND | {"worker": findings[0]["workers"][0], "cause": findings[0]["cause"]}
-    progress = TrainingProgress.from_status(a_response() | {"verdict": verdict, "findings": findings}, AT)
+    progress = progress_of(a_response() | {"verdict": verdict, "findings": findings}, AT)
     assert progress.slowest_rank == rank
 
 
@@ -93,18 +101,18 @@ def test_only_causes_of_a_machine_get_a_worker_replaced(findings, rank):
 def test_findings_decide_about_a_slow_worker_that_nobody_waits_for(cause, cost, rank):
     answer = a_response() | {"verdict": None, "findings": [a_finding(cause, [0, 3], cost=cost) | {"worst": 3}]}
     answer["workers"][0] |= {"verdicts": ["slow"], "cause": cause}
-    assert TrainingProgress.from_status(answer, AT).slowest_rank == rank
+    assert progress_of(answer, AT).slowest_rank == rank
 
 
 def test_straggling_condition_quotes_the_finding():
     answer = a_response() | {"verdict": FOUND | {"since": None}, "findings": [a_finding("data", [1, 3])]}
-    straggling = condition(status_of(Scene().running(), TrainingProgress.from_status(answer, AT)), "Straggling")
+    straggling = condition(status_of(Scene().running(), progress_of(answer, AT)), "Straggling")
     assert straggling["message"] == "worker-1 and worker-3 make the others wait: e; it costs 31% of the step time"
 
 
 def test_straggler_and_goodput_are_parsed() -> None:
-    progress = TrainingProgress.from_status(a_response() | {"verdict": FOUND, "goodput": GOODPUT}, AT)
-    assert progress.straggler == Straggler("worker-1", 0.9, 0.03, 0.05, 0.4, Cause.DATA, 9.0)
+    progress = progress_of(a_response() | {"verdict": FOUND, "goodput": GOODPUT}, AT)
+    assert progress.straggler == Verdict(1, 0.9, 0.03, 0.05, 0.4, Cause.DATA, 9.0)
     assert progress.time_spent == TimeSpent({"productive": 5.0, "straggler": 1.0}, 3, AT), (
         "what was before, the operator sees itself"
     )
@@ -123,20 +131,18 @@ def test_straggler_and_goodput_are_parsed() -> None:
     ],
 )
 def test_advice_must_name_a_known_strategy(advice: Any, expected: Advice | None) -> None:
-    assert TrainingProgress.from_status(a_response() | {"advice": advice}, AT).advice == expected
+    assert progress_of(a_response() | {"advice": advice}, AT).advice == expected
 
 
 def test_slowest_of_several_slow_workers_is_named() -> None:
     workers = [a_response(worker=i)["workers"][0] | {"step_seconds": i / 10, "verdicts": ["slow"]} for i in range(3)]
     workers[1] |= {"step_seconds": 9.0, "verdicts": ["slow", "stale"], "cause": "send"}
-    assert TrainingProgress.from_status(a_response() | {"workers": workers}, AT).slow_worker == SlowWorker(
-        "worker-1", True, Cause.SEND
-    )
+    assert progress_of(a_response() | {"workers": workers}, AT).slow_worker == SlowWorker(1, True, Cause.SEND)
 
 
 def test_non_finite_values_are_dropped() -> None:
-    assert TrainingProgress.from_status(a_response(), AT).loss == 0.5
-    progress = TrainingProgress.from_status(
+    assert progress_of(a_response(), AT).loss == 0.5
+    progress = progress_of(
         a_response(loss=float("nan"), reported={"a": float("inf"), "b": 2, "c": None, "loss": 7}), AT
     )
     assert (progress.loss, progress.reported, progress.step) == (None, {"b": 2.0}, 3)
@@ -145,7 +151,7 @@ def test_non_finite_values_are_dropped() -> None:
 @pytest.mark.parametrize("name", MODES)
 def test_lagging_worker_lowers_step_only_if_strategy_waits(name: str) -> None:
     workers = [a_response(worker=i, step=step)["workers"][0] for i, step in enumerate((404, 17))]
-    progress = TrainingProgress.from_status(a_response() | {"workers": workers, "strategy": name}, AT)
+    progress = progress_of(a_response() | {"workers": workers, "strategy": name}, AT)
     assert progress.step == (404 if MODES[name].knobs.continues_without_worker else 17)
 
 
@@ -193,7 +199,7 @@ def test_malformed_response_never_breaks_the_status(path: tuple[Any, ...], odd: 
         node = node[name]
     node[path[-1]] = odd
     try:
-        progress = TrainingProgress.from_status(whole, AT)
+        progress = progress_of(whole, AT)
     except training_answer.PARSE_ERRORS:
         return
     scene = Scene().running()
@@ -226,7 +232,7 @@ def test_malformed_response_never_breaks_the_status(path: tuple[Any, ...], odd: 
 )
 def test_invalid_status_response_is_rejected(wrong: Any) -> None:
     with pytest.raises(training_answer.PARSE_ERRORS):
-        TrainingProgress.from_status(wrong, AT)
+        progress_of(wrong, AT)
 
 
 @pytest.mark.parametrize(

@@ -2,13 +2,14 @@
 
 from typing import Any
 
+from paceline_core.status import Verdict
 from paceline_operator.decisions import status
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.training_answer import Straggler, TrainingProgress
+from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.definition import status_schema
 from tests.operator.builders import Scene
 
-STRAGGLER = Straggler("worker-1", share=0.9, lag=0.03)
+STRAGGLER = Verdict(1, lag_share=0.9, lag_seconds=0.03)
 SLOW = TrainingProgress(step=12, total_steps=40, loss=0.5, straggler=STRAGGLER, training=True)
 SCHEMA = status_schema.status()
 TYPES = {"object": dict, "array": list, "string": str, "integer": int, "number": (int, float), "boolean": bool}

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paceline_operator.decisions.training_answer import CheckpointReport
+from paceline_core.status import CheckpointStatus
 
 Status = Mapping[str, Any]
 TYPE = "CheckpointFailing"
@@ -13,7 +13,7 @@ SHORT_GRACE = "GracePeriodTooShort"
 SEE_LOG = "see the log of server 0 or the coordinator for the cause"
 
 
-def decide(report: CheckpointReport | None, before: Status, volume_warning: str | None) -> tuple[bool, str, str]:
+def decide(report: CheckpointStatus | None, before: Status, volume_warning: str | None) -> tuple[bool, str, str]:
     """Return whether the latest save failed, with a reason and a message.
 
     `report` is None while the training does not respond. An existing failure is then kept unchanged.
@@ -52,7 +52,7 @@ def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
         yield reason, new["message"]
 
 
-def _latest_save_failed(report: CheckpointReport, known: Status, was_failing: bool) -> bool:
+def _latest_save_failed(report: CheckpointStatus, known: Status, was_failing: bool) -> bool:
     if report.error is not None:
         return True
     # An older trainer reports only a count: its saves are failing from when that rises until the step changes.

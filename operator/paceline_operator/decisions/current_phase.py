@@ -117,8 +117,9 @@ def _running(progress: TrainingProgress | None, before: Object, attempt: int) ->
         return CurrentPhase("Running", STALLED, before["message"].partition(f"; {HELD}")[0])
     if progress is not None and progress.stall:
         return CurrentPhase("Running", STALLED, progress.stall)
-    if progress is not None and progress.checkpoint and progress.checkpoint.is_restoring:
-        return CurrentPhase("Running", "Restoring", progress.checkpoint.transfer or "restoring a checkpoint")
+    transfer = progress.checkpoint.transfer if progress and progress.checkpoint else None
+    if transfer and transfer.operation == "restoring":
+        return CurrentPhase("Running", "Restoring", transfer.message or "restoring a checkpoint")
     if not (progress.training if progress else previous == "Training"):
         return CurrentPhase("Running", "WorkersJoining", "all pods are running; waiting for every worker to join")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))

@@ -7,10 +7,11 @@ from paceline_core import restart_policy
 from paceline_core.checkpoint_policy import Resume
 from paceline_core.launch import Role
 from paceline_core.spec import TrainingSpec
+from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions import pod_failures, training_answer
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.persisted_state import text
-from paceline_operator.decisions.training_answer import CheckpointReport, TrainingProgress
+from paceline_operator.decisions.training_answer import TrainingProgress
 
 Object = dict[str, Any]
 FROM_SCRATCH = "The training restarts from the beginning"
@@ -31,7 +32,7 @@ def needs_dry_run(observed: Observed) -> bool:
     return pod_failures.kind(restart_policy.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})
 
 
-def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointReport | None:
+def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointStatus | None:
     """Return what the training reports about its checkpoints, or left in its termination message."""
     return progress.checkpoint if progress else training_answer.checkpoint_at_failure(observed.current)
 
@@ -50,7 +51,7 @@ def figures(observed: Observed, progress: TrainingProgress | None, before: Mappi
         "updatesSince": reported.updates_since,
         "failedSaves": reported.failed,
         "resumedFrom": reported.resumed_from,
-        "transfer": reported.transfer if progress else None,
+        "transfer": reported.transfer.message if progress and reported.transfer else None,
     }
     return {"checkpoint": {name: value for name, value in fields.items() if value is not None}}
 

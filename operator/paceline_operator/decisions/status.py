@@ -7,13 +7,14 @@ from typing import Any
 
 from paceline_core import metric_series, restart_policy, results_policy
 from paceline_core.diagnosis.findings import Cause
+from paceline_core.status import BriefFinding, Verdict
 from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, results_condition, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
 from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState, text, whole
-from paceline_operator.decisions.training_answer import FindingReport, SlowWorker, Straggler, TrainingProgress
+from paceline_operator.decisions.training_answer import SlowWorker, TrainingProgress
 
 Object = dict[str, Any]
 Fact = tuple[bool | None, str, str]  # (condition is true or None if that is unknown, reason, message)
@@ -38,7 +39,7 @@ CONDITIONS = (
 NOBODY_WAITS = (False, "NobodyWaits", "no worker makes the others wait")
 NO_ADVICE = (False, "NothingFaster", "no other strategy is known to be faster")
 NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker has been quarantined")
-SLOW = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
+SLOW: dict[str, str] = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
 CAUSE_TEXT = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
 SEE_FINDINGS = (False, "NobodyWaits", "no particular worker is slow; status.findings says where the time goes")
 
@@ -173,25 +174,25 @@ def _quarantined(state: PersistedState) -> Fact:
     return NOBODY_QUARANTINED if newest is None else (True, newest.reason, f"{text(newest.time)}: {newest.message}")
 
 
-def _straggler_message(straggler: Straggler, findings: Sequence[FindingReport]) -> str:
+def _straggler_message(straggler: Verdict, findings: Sequence[BriefFinding]) -> str:
     since = f" since {datetime.fromtimestamp(straggler.since, UTC):%H:%M:%S} UTC" if straggler.since else ""
     if finding := next((each for each in findings if each.workers), None):
-        verb = "makes" if finding.workers == straggler.worker else "make"
+        verb = "makes" if finding.workers == f"worker-{straggler.worker}" else "make"
         cost = f"it costs {finding.cost:.0%} of the step time"
         return f"{finding.workers} {verb} the others wait{since}: {finding.evidence}; {cost}"
-    of_round = f" of {straggler.round * 1e3:.0f} ms" if straggler.round else ""
+    of_round = f" of {straggler.round_seconds * 1e3:.0f} ms" if straggler.round_seconds else ""
     cost = f"; it costs {straggler.cost:.0%} of the throughput" if straggler.cost is not None else ""
-    lag = f"{straggler.share:.0%} of all waiting, {straggler.lag * 1e3:.0f} ms in each round{of_round}"
-    return f"{straggler.worker} makes the others wait{since}: {lag}{cost}{_cause_note(straggler.cause)}"
+    lag = f"{straggler.lag_share:.0%} of all waiting, {straggler.lag_seconds * 1e3:.0f} ms in each round{of_round}"
+    return f"worker-{straggler.worker} makes the others wait{since}: {lag}{cost}{_cause_note(straggler.cause)}"
 
 
 def _slow_worker_message(worker: SlowWorker) -> str:
     adjective = "slow and stale" if worker.stale else "slow"
-    return f"{worker.worker} is {adjective}, but nobody waits for it{_cause_note(worker.cause)}"
+    return f"worker-{worker.worker} is {adjective}, but nobody waits for it{_cause_note(worker.cause)}"
 
 
-def _cause_note(cause: Cause | None) -> str:
-    return f"; cause: {CAUSE_TEXT.get(cause, cause.replace('_', ' '))}" if cause else ""
+def _cause_note(cause: str | None) -> str:
+    return f"; cause: {CAUSE_TEXT.get(Cause(cause), cause.replace('_', ' '))}" if cause else ""
 
 
 def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:
@@ -256,13 +257,13 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "loss": progress.loss,
         "reported": dict(progress.reported or {}) or None,
         "findings": [_finding(finding) for finding in progress.findings] or None,
-        "slowestWorker": slowest.worker if slowest else None,
+        "slowestWorker": f"worker-{slowest.worker}" if slowest else None,
         "lastStepTime": before["lastStepTime"] if same else text(observed.now) if progress.training else None,
     }
     return out | {k: v for k, v in reported.items() if v is not None}
 
 
-def _finding(finding: FindingReport) -> Object:
+def _finding(finding: BriefFinding) -> Object:
     out = {
         "cause": str(finding.cause),
         "cost": finding.cost,

@@ -1,21 +1,33 @@
-"""Parse a training's reports: /status while it runs, the termination message afterwards. Pure.
+"""Reduce a training's reports to what the operator uses: /status while it runs, then the termination message. Pure.
 
-Pods are not trusted. An invalid required field raises one of `PARSE_ERRORS` (KeyError, TypeError, ValueError,
-AttributeError or ArithmeticError), and the report is discarded. An invalid or missing optional field is left out.
+Pods are not trusted. `paceline_core.status` checks the types, and this module bounds the texts and numbers that reach
+the resource's status. An invalid report raises one of `PARSE_ERRORS`, and is discarded.
 """
 
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+
+from msgspec import structs
 
 from paceline_core import finiteness, modes, shortfalls
 from paceline_core.advice import Advice
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Location, names
+from paceline_core.bounds import MAX_COUNT
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location, names
 from paceline_core.goodput import Loss
 from paceline_core.number_ranges import numbers
+from paceline_core.status import (
+    BriefFinding,
+    CheckpointStatus,
+    GoodputStatus,
+    StallStatus,
+    Status,
+    Summary,
+    TransferStatus,
+    Verdict,
+    WorkerStatus,
+)
 from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
 from paceline_operator.decisions.observe import Pod
 
@@ -31,59 +43,16 @@ NAME_LENGTH = 100  # characters
 ERROR_LENGTH = 600  # characters of a save error
 MAX_DONE = 65_536  # Limit on the ranks that a termination message may name, whatever the spec claims.
 NOT_FINITE = ("nan", "inf", "-inf")  # Strings, because JSON has no such numbers.
-MAX_COUNT = 2**53  # Larger integers are not exact in JSON.
 GREATEST_SECONDS = 1e11  # Limit for a timestamp (the year 5138) or a sum of durations.
-
-
-@dataclass(frozen=True)
-class Straggler:
-    """The worker that the others wait for. A field is None if it was not reported."""
-
-    worker: str
-    share: float  # share of all waiting time
-    lag: float  # seconds per round
-    round: float | None = None  # seconds
-    cost: float | None = None  # share of the throughput
-    cause: Cause | None = None
-    since: float | None = None  # Unix time
 
 
 @dataclass(frozen=True)
 class SlowWorker:
     """A worker that is slower than the others but does not hold them up."""
 
-    worker: str
+    worker: int
     stale: bool
     cause: Cause | None = None
-
-
-@dataclass(frozen=True)
-class FindingReport:
-    """One cause of lost time. `workers` names them in words, and is empty if no particular worker is at fault."""
-
-    cause: Cause
-    workers: str
-    node: str
-    cost: float  # share of the step time
-    evidence: str
-    advice: str
-    worst_rank: int | None = None  # A termination message has no ranks.
-    location: Location | None = None
-
-
-@dataclass(frozen=True)
-class CheckpointReport:
-    """A training's report on its checkpoints. A field is None if nothing is saved or it was not reported."""
-
-    step: int | None = None  # Number of updates in the newest checkpoint.
-    time: float | None = None  # Unix time
-    updates_since: int | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
-    failed: int = 0  # Failed saves in this attempt.
-    resumed_from: int | None = None  # Step of the checkpoint that this attempt resumed from.
-    error: str | None = None  # Why the latest save failed. Older trainers report neither this nor what follows.
-    transfer: str | None = None  # The progress of a long save or restore.
-    is_restoring: bool = False
-    grace_warning: str | None = None
 
 
 @dataclass(frozen=True)
@@ -94,11 +63,11 @@ class TrainingProgress:
     total_steps: int | None = None
     loss: float | None = None
     reported: Mapping[str, float] | None = None
-    straggler: Straggler | None = None
+    straggler: Verdict | None = None
     slow_worker: SlowWorker | None = None
     advice: Advice | None = None
     training: bool = False  # All workers have joined.
-    checkpoint: CheckpointReport | None = None
+    checkpoint: CheckpointStatus | None = None
     time_spent: TimeSpent | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
     replaceable: frozenset[int] = frozenset()  # Ranks that a replacement can resume where they stopped.
     servers_end: bool = False  # A server is terminating, which restarts the whole training.
@@ -107,7 +76,7 @@ class TrainingProgress:
     stall: str | None = None  # Who makes no progress, and where. Older trainers do not report it.
     hung: frozenset[int] = frozenset()  # Ranks that cause the stall.
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
-    findings: tuple[FindingReport, ...] = ()  # Older trainers report none.
+    findings: tuple[BriefFinding, ...] = ()  # Older trainers report none.
     skipped_updates: int = 0  # In this attempt. Older trainers report none.
 
     @property
@@ -116,82 +85,64 @@ class TrainingProgress:
         if self.findings:
             findings = (f for f in self.findings if f.workers and f.cause in MACHINE_CAUSES and f.cost >= MOVING_COST)
             finding = next(findings, None)
-            if finding is None or self.straggler is None or finding.cause is not self.straggler.cause:
-                return None if finding is None else finding.worst_rank
+            if finding is None or self.straggler is None or finding.cause != self.straggler.cause:
+                return None if finding is None else finding.worst
         slowest = self.straggler or self.slow_worker
         if slowest is None or slowest.cause not in (None, *MACHINE_CAUSES):
             return None
-        return int(slowest.worker.removeprefix("worker-"))
+        return slowest.worker
 
     @classmethod
-    def from_status(cls, status: Mapping[str, Any], at: float) -> "TrainingProgress":
-        """Parse a /status response received at Unix time `at`."""
-        workers = status["workers"]
+    def from_status(cls, status: Status, at: float) -> "TrainingProgress":
+        """Return the progress in a /status response received at Unix time `at`."""
+        workers = status.workers
+        stall = status.stall or StallStatus()
         # If the others continue without a lost worker, its replacement may restart from step 0.
-        combine = max if modes.mode(str(status.get("strategy"))).knobs.continues_without_worker else min
-        step = combine((_count(w["step"]) for w in workers if w["state"] != "lost"), default=0)
-        return cls(
-            step=step,
-            total_steps=max((_count(w["total_steps"]) for w in workers if w["total_steps"]), default=None),
-            loss=_mean([w["loss"] for w in workers if w["loss"] is not None]),
-            reported=_reported(item for w in workers for item in w["reported"].items()),
-            straggler=_straggler(status["verdict"]),
+        combine = max if modes.mode(status.strategy).knobs.continues_without_worker else min
+        step = combine((w.step for w in workers if w.state != "lost"), default=0)
+        return replace(
+            cls._from_shared_fields(status, step, at),
+            total_steps=max((w.total_steps for w in workers if w.total_steps), default=None),
+            loss=_mean([w.loss for w in workers if w.loss is not None]),
+            reported=_reported(item for w in workers for item in w.reported.items()),
             slow_worker=_slow_worker(workers),
-            findings=_findings(status.get("findings")),
-            advice=_advice(status.get("advice")),
-            training=not status["missing"],
-            checkpoint=_checkpoint(status.get("checkpoint")),
-            time_spent=TimeSpent(_spent(status.get("goodput")), step, at),
-            replaceable=frozenset(_count(w["worker"]) for w in workers if w.get("kept_step") is not None),
-            servers_end=bool(status.get("servers_end")),
-            done=frozenset(_count(w["worker"]) for w in workers if w.get("done") is True),
-            lost=dict(item for w in workers for item in _lost(w)),
-            stall=_stall(status.get("stall")),
-            hung=_hung(status.get("stall"), len(workers)),
-            gpu_unused=_name_or_none(status.get("gpu_unused")),
-            skipped_updates=_skipped_updates(status),
+            advice=status.advice if status.advice and _is_valid_advice(status.advice) else None,
+            training=not status.missing,
+            replaceable=frozenset(w.worker for w in workers if w.kept_step is not None),
+            servers_end=status.servers_end,
+            done=frozenset(w.worker for w in workers if w.done),
+            lost={w.worker: w.lost.incarnation for w in workers if w.lost and w.lost.seconds >= LOST_SECONDS},
+            stall=_text(stall.message, STALL_LENGTH) or None,
+            hung=_ranks(stall.hung, len(workers)),
         )
 
     @classmethod
-    def from_summary(cls, summary: Mapping[str, Any], world_size: int) -> "TrainingProgress":
+    def from_summary(cls, data: object, world_size: int) -> "TrainingProgress":
         """Parse the summary in the termination message of shard 0 or the coordinator."""
-        step = _count(summary["step"])
-        return cls(
-            step=step,
-            total_steps=step,
-            loss=None if summary["loss"] is None else _mean([summary["loss"]]),
-            reported=_reported(summary.get("reported", {}).items()),  # The kubelet may have cut the message.
-            straggler=_straggler(summary.get("verdict")),
-            findings=_findings(summary.get("findings")),
+        summary = Summary.from_json(data)
+        if summary.step is None:
+            raise ValueError("the summary has no valid step")
+        return replace(
+            cls._from_shared_fields(summary, summary.step, None),
+            total_steps=summary.step,
+            loss=None if summary.loss is None else _mean([summary.loss]),
+            reported=_reported(summary.reported.items()),
             training=True,
-            checkpoint=_checkpoint(summary.get("checkpoint")),
-            time_spent=TimeSpent(_spent(summary.get("goodput")), step, None),
-            done=_ranks(summary.get("done"), world_size),
-            gpu_unused=_name_or_none(summary.get("gpu_unused")),
-            skipped_updates=_skipped_updates(summary),
+            done=_ranks(summary.done, world_size),
         )
 
-
-def _lost(worker: Mapping[str, Any]) -> Iterable[tuple[int, int]]:
-    lost = worker.get("lost")
-    if isinstance(lost, dict) and _needed(lost["seconds"], GREATEST_SECONDS) >= LOST_SECONDS:
-        yield _count(worker["worker"]), _count(lost["incarnation"])
-
-
-def _stall(report: Any) -> str | None:
-    message = report.get("message") if isinstance(report, Mapping) else None
-    return _text(message, STALL_LENGTH) or None
-
-
-def _hung(report: Any, world_size: int) -> frozenset[int]:
-    return _ranks(report.get("hung"), world_size) if isinstance(report, Mapping) else frozenset()
-
-
-def _ranks(written: Any, world_size: int) -> frozenset[int]:
-    try:
-        return numbers(written, min(world_size, MAX_DONE))
-    except PARSE_ERRORS:
-        return frozenset()
+    @classmethod
+    def _from_shared_fields(cls, report: Status | Summary, step: int, at: float | None) -> "TrainingProgress":
+        return cls(
+            step=step,
+            straggler=_straggler(report.verdict) if report.verdict else None,
+            # A finding with a cause of a newer release is left out.
+            findings=tuple(_finding(f) for f in report.findings[:FINDINGS] if _cause(f.cause) and 0 <= f.cost <= 1),
+            checkpoint=_checkpoint(report.checkpoint),
+            time_spent=TimeSpent(_spent(report.goodput) if report.goodput else None, step, at),
+            gpu_unused=None if report.gpu_unused is None else f"worker-{report.gpu_unused}",
+            skipped_updates=report.skipped_updates,
+        )
 
 
 def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | None:
@@ -207,181 +158,116 @@ def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | N
     return None
 
 
-def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointReport | None:
+def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointStatus | None:
     """Return the checkpoint report that shard 0 or the coordinator left when it failed or was terminated."""
     details = next((p.end.details for p in pods if p.end and not p.is_worker and p.ordinal == 0), {})
     summary = details.get("summary")
-    return _checkpoint((summary if isinstance(summary, Mapping) else details).get("checkpoint"))
+    return _checkpoint(Summary.from_json(summary if isinstance(summary, dict) else dict(details)).checkpoint)
 
 
 def caveats(pods: Sequence[Pod]) -> list[str]:
     """Return what shard 0 or the coordinator reported about non-finite values, skipped updates and failed saves."""
-    summary = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
-    if not isinstance(summary, Mapping):
-        return []
-    loss = summary.get("loss_not_finite")
-    weights = summary.get("weights_not_finite")
+    data = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
+    summary = Summary.from_json(data) if isinstance(data, dict) else Summary()
+    loss = summary.loss_not_finite
     messages = []
+    if loss and loss.worker is not None and loss.value in NOT_FINITE:
+        messages.append(finiteness.of_loss(loss.worker, loss.step, loss.value))
+    if summary.weights_not_finite is not None:
+        messages.append(finiteness.of_weights(_text(summary.weights_not_finite, NAME_LENGTH)))
+    saves = _checkpoint(summary.checkpoint) or CheckpointStatus()
+    return messages + shortfalls.describe(summary.skipped_updates, saves.failed, saves.error)
+
+
+def _ranks(written: str, world_size: int) -> frozenset[int]:
     try:
-        if loss is not None and loss["value"] in NOT_FINITE:
-            messages.append(finiteness.of_loss(_count(loss["worker"]), _count(loss["step"]), loss["value"]))
-    except PARSE_ERRORS:
-        pass  # Paceline did not write this.
-    if isinstance(weights, str):
-        messages.append(finiteness.of_weights("".join(c for c in weights[:NAME_LENGTH] if c.isprintable())))
-    saves = _checkpoint(summary.get("checkpoint")) or CheckpointReport()
-    return messages + shortfalls.describe(_skipped_updates(summary), saves.failed, saves.error)
+        return numbers(written, min(world_size, MAX_DONE))
+    except ValueError:
+        return frozenset()
 
 
-def _skipped_updates(report: Mapping[str, Any]) -> int:
-    return int(_figure(report.get("skipped_updates"), MAX_COUNT) or 0)
+def _figure(value: float | None, greatest: float) -> float | None:
+    """Return the value if it is from 0 to `greatest`, otherwise None."""
+    return value if value is not None and 0 <= value <= greatest else None
 
 
-def _count(value: Any) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= MAX_COUNT:
-        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is not a valid count")
-    return value
+def _text(value: str, length: int) -> str:
+    return "".join(c for c in value[:length] if c.isprintable())
 
 
-def _figure(value: Any, greatest: float) -> float | None:
-    """Return the value if it is a number from 0 to `greatest`, otherwise None."""
-    number = isinstance(value, int | float) and not isinstance(value, bool)
-    return float(value) if number and 0 <= value <= greatest else None
+def _cause(cause: str | None) -> Cause | None:
+    return next((known for known in Cause if known == cause), None)
 
 
-def _needed(value: Any, greatest: float) -> float:
-    number = _figure(value, greatest)
-    if number is None:
-        raise ValueError(f"{str(value)[:NAME_LENGTH]!r} is not a number from 0 to {greatest:g}")
-    return number
-
-
-def _mean(values: Sequence[Any]) -> float | None:
+def _mean(values: Sequence[float]) -> float | None:
     """Return the mean, or None if there are no values or it is not finite. JSON has no NaN."""
-    mean = statistics.fmean(float(v) for v in values) if values else math.nan
+    mean = statistics.fmean(values) if values else math.nan
     return mean if math.isfinite(mean) else None
 
 
-def _reported(items: Iterable[tuple[str, Any]]) -> dict[str, float]:
+def _reported(items: Iterable[tuple[str, float | None]]) -> dict[str, float]:
     """Return the script-reported values that can be shown, except the loss. None stands for a non-finite value."""
-    values = {k: float(v) for k, v in items if k != "loss" and len(k) <= NAME_LENGTH and v is not None}
+    values = {k: v for k, v in items if k != "loss" and len(k) <= NAME_LENGTH and v is not None}
     return dict([(k, v) for k, v in values.items() if math.isfinite(v)][:REPORTED])
 
 
-def _straggler(verdict: Mapping[str, Any] | None) -> Straggler | None:
-    if not verdict:
-        return None
-    return Straggler(
-        worker=_name(verdict["worker"]),
-        share=_needed(verdict["lag_share"], 1),
-        lag=_needed(verdict["lag_seconds"], GREATEST_SECONDS),
-        round=_figure(verdict.get("round_seconds"), GREATEST_SECONDS),
-        cost=_figure(verdict.get("cost"), 1),
-        cause=_cause(verdict.get("cause")),
-        since=_figure(verdict.get("since"), GREATEST_SECONDS) or None,
+def _straggler(verdict: Verdict) -> Verdict:
+    if not (0 <= verdict.lag_share <= 1 and 0 <= verdict.lag_seconds <= GREATEST_SECONDS):
+        raise ValueError(f"a lag of {verdict.lag_seconds} s with a share of {verdict.lag_share} is out of range")
+    return structs.replace(
+        verdict,
+        round_seconds=_figure(verdict.round_seconds, GREATEST_SECONDS),
+        cost=_figure(verdict.cost, 1),
+        cause=_cause(verdict.cause),
+        since=_figure(verdict.since, GREATEST_SECONDS) or None,
     )
 
 
-def _findings(reports: Any) -> tuple[FindingReport, ...]:
-    """Parse the most costly findings. One that is invalid, or has a cause of a newer release, is left out."""
-    findings = []
-    for report in reports[:FINDINGS] if isinstance(reports, list) else ():
-        with suppress(*PARSE_ERRORS):
-            workers = report["workers"]
-            ranks = [_count(worker) for worker in workers[:MAX_DONE]] if isinstance(workers, list) else []
-            texts = [_text(report[name], FINDING_LENGTH) or "" for name in ("workers", "node", "advice")]
-            words, node, advice = texts
-            evidence = _text(report["evidence"], EVIDENCE_LENGTH) or ""
-            location = _location(report.get("location"))
-            cost = round(_needed(report["cost"], 1), 2)
-            worst = report["worst"] if report.get("worst") in ranks else min(ranks, default=None)
-            named = names(ranks) if ranks else words
-            findings.append(
-                FindingReport(
-                    Cause(report["cause"]), named, node, cost, evidence, advice, _count_or_none(worst), location
-                )
-            )
-    return tuple(findings)
+def _finding(finding: Finding) -> BriefFinding:
+    words, ranks = (finding.workers, ()) if isinstance(finding, BriefFinding) else ("", finding.workers)
+    at = finding.location
+    return BriefFinding(
+        cause=Cause(finding.cause),
+        workers=names(ranks) if ranks else _text(words, FINDING_LENGTH),
+        node=_text(finding.node or "", FINDING_LENGTH),
+        cost=round(finding.cost, 2),
+        evidence=_text(finding.evidence, EVIDENCE_LENGTH),
+        advice=_text(finding.advice, FINDING_LENGTH),
+        worst=finding.worst if finding.worst in ranks else min(ranks, default=None),
+        location=Location(_text(at.file, FINDING_LENGTH), at.line, _text(at.function, FINDING_LENGTH)) if at else None,
+    )
 
 
-def _location(report: Any) -> Location | None:
-    try:
-        file, function = (_text(report[name], FINDING_LENGTH) or "" for name in ("file", "function"))
-        return Location(file, _count(report["line"]), function)
-    except PARSE_ERRORS:
+def _is_valid_advice(advice: Advice) -> bool:
+    is_known = advice.strategy.partition(",")[0] in modes.MODES
+    return is_known and advice.strategy == _text(advice.strategy, NAME_LENGTH) and 0 <= advice.times <= MAX_COUNT
+
+
+def _checkpoint(report: CheckpointStatus | None) -> CheckpointStatus | None:
+    if report is None:
         return None
+    transfer = report.transfer
+    if transfer is not None:
+        transfer = TransferStatus(_text(transfer.operation, NAME_LENGTH), message=_text(transfer.message, ERROR_LENGTH))
+    return replace(
+        report,
+        time=_figure(report.time, GREATEST_SECONDS),
+        error=report.error and _text(report.error, ERROR_LENGTH),
+        transfer=transfer,
+        grace_warning=report.grace_warning and _text(report.grace_warning, ERROR_LENGTH),
+    )
 
 
-def _advice(report: Any) -> Advice | None:
-    """Parse the report of a faster strategy. Return None unless it is valid and names a known strategy."""
-    if not isinstance(report, Mapping):
-        return None
-    name = report.get("strategy")
-    times = _figure(report.get("times"), MAX_COUNT)
-    if not isinstance(name, str) or not name.isprintable() or len(name) > NAME_LENGTH or times is None:
-        return None
-    return Advice(name, times) if name.partition(",")[0] in modes.MODES else None
-
-
-def _checkpoint(report: Any) -> CheckpointReport | None:
-    if not isinstance(report, Mapping):
-        return None
-    transfer = report["transfer"] if isinstance(report.get("transfer"), Mapping) else {}
-    try:
-        return CheckpointReport(
-            step=_count_or_none(report.get("step")),
-            time=_figure(report.get("time"), GREATEST_SECONDS),
-            updates_since=_count_or_none(report.get("updates_since")),
-            failed=_count(report.get("failed", 0)),
-            resumed_from=_count_or_none(report.get("resumed_from")),
-            error=_text(report.get("error"), ERROR_LENGTH),
-            transfer=_text(transfer.get("message"), ERROR_LENGTH),
-            is_restoring=transfer.get("operation") == "restoring",
-            grace_warning=_text(report.get("grace_warning"), ERROR_LENGTH),
-        )
-    except PARSE_ERRORS:
-        return None
-
-
-def _text(value: Any, length: int) -> str | None:
-    return "".join(c for c in value[:length] if c.isprintable()) if isinstance(value, str) else None
-
-
-def _count_or_none(value: Any) -> int | None:
-    return None if value is None else _count(value)
-
-
-def _slow_worker(workers: Sequence[Mapping[str, Any]]) -> SlowWorker | None:
+def _slow_worker(workers: Sequence[WorkerStatus]) -> SlowWorker | None:
     """Return the slowest of the workers that are marked as slow."""
-    slow = [w for w in workers if isinstance(w.get("verdicts"), list) and "slow" in w["verdicts"]]
-    if not slow:
-        return None
-    slowest = max(slow, key=lambda w: _figure(w.get("step_seconds"), GREATEST_SECONDS) or 0.0)
-    return SlowWorker(_name(slowest["worker"]), "stale" in slowest["verdicts"], _cause(slowest.get("cause")))
+    slow = (w for w in workers if "slow" in w.verdicts)
+    slowest = max(slow, key=lambda w: _figure(w.step_seconds, GREATEST_SECONDS) or 0.0, default=None)
+    return SlowWorker(slowest.worker, "stale" in slowest.verdicts, _cause(slowest.cause)) if slowest else None
 
 
-def _name(worker: Any) -> str:
-    return f"worker-{_count(worker)}"
-
-
-def _name_or_none(worker: Any) -> str | None:
-    try:
-        return _name(worker)
-    except PARSE_ERRORS:
-        return None
-
-
-def _cause(cause: Any) -> Cause | None:
-    return Cause(cause) if cause in list(Cause) else None
-
-
-def _spent(goodput: Any) -> dict[str, float] | None:
+def _spent(goodput: GoodputStatus) -> dict[str, float] | None:
     """Return the seconds by reason since all workers began training. The operator measures earlier time itself."""
-    if not isinstance(goodput, dict) or not isinstance(goodput.get("lost"), dict):
-        return None
-    reported: dict[str, Any] = {str(reason): goodput["lost"].get(reason, 0.0) for reason in Loss}
-    reported[PRODUCTIVE] = goodput.get("productive")
-    seconds = {reason: _figure(value, GREATEST_SECONDS) for reason, value in reported.items()}
-    if None in seconds.values():
+    seconds = {str(reason): goodput.lost.get(reason, 0.0) for reason in Loss} | {PRODUCTIVE: goodput.productive}
+    if not all(0 <= value <= GREATEST_SECONDS for value in seconds.values()):
         return None
     return {r: round(v, 3) for r, v in seconds.items() if v and r not in (Loss.PENDING, Loss.STARTUP)}

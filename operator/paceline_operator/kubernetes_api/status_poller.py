@@ -9,7 +9,9 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 import aiohttp
+import msgspec
 
+from paceline_core.status import Status
 from paceline_operator import clock
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import backoff
@@ -185,5 +187,8 @@ def _progress(answer: bytes, target: _Target, at: float) -> TrainingProgress:
     # The number of values determines time and memory: `[]` is two bytes of JSON but sixty in Python.
     if sum(map(answer.count, b",[{")) > most:
         raise ValueError(f"more than {most} values")
-    # The plain decoder rejects deep nesting.
-    return TrainingProgress.from_status(json.loads(answer, cls=json.JSONDecoder), at)
+    try:
+        status = msgspec.json.decode(answer, type=Status)
+    except msgspec.DecodeError:  # It has NaN or an invalid field, which the slower conversion may tolerate.
+        status = Status.from_json(json.loads(answer, cls=json.JSONDecoder))  # The plain decoder rejects deep nesting.
+    return TrainingProgress.from_status(status, at)
