@@ -81,6 +81,7 @@ class Resume:
         self._has_position = False  # The snapshot has a data position to seek to.
         self.script_counts_steps = False
         self._follows_replayed_step = False  # The script has not asked for a batch since a replayed step.
+        self.follows_empty_epoch = False  # The resumed epoch had no batches left, and no step has started since.
         self._pending: PendingSnapshot | None = None
         self._data_at_step_end: DataState | None = None
         self._learning_rates = LearningRateCheck()
@@ -210,6 +211,7 @@ class Resume:
     def iteration_ended(self, iteration: Iteration) -> None:
         """Handle the end of an iteration. Random numbers that the script draws before the next one must repeat."""
         self._loop.iteration_ended(iteration)
+        self.follows_empty_epoch |= iteration.is_resumed and iteration.is_exhausted and not iteration.yielded_here
         if iteration.steps and self._phase in UNRESTORED:
             self.epochs_skipped()
         elif iteration.steps:
@@ -222,6 +224,7 @@ class Resume:
     def step_started(self, group: int) -> None:
         """Handle the start of a step, which is the last chance to send the snapshot for the previous one."""
         self._script.loaded.stop_watching()
+        self.follows_empty_epoch = False
         if self._pending is not None and group != self._pending.group:
             self._warn_once(OTHER_ORDER)
         elif self._pending is not None and self._loop.steps_with_batch(group):

@@ -538,12 +538,12 @@ class Training:
             return refusal
         error = self.backend.explain(error) if self.backend else error
         resume = self.resume
-        in_skipped_epoch = resume.is_before_position and self._has_read_data and not self.needs_dry_runs
         ran_out = isinstance(error, StopIteration) or isinstance(error.__cause__, StopIteration)
+        had_no_batch = self._has_read_data if resume.is_before_position else resume.follows_empty_epoch and not ran_out
         if ran_out and resume.is_before_position and resume.script_counts_steps and self._last_epoch > 0:
             # It restarted its loader after the first skipped epoch, and would count each dry-run batch as a step.
             explained: PacelineError = UsageError(RAN_OUT)
-        elif in_skipped_epoch and not isinstance(error, PacelineError):
+        elif had_no_batch and not self.needs_dry_runs and not isinstance(error, PacelineError):
             explained = BatchNeeded(
                 f"{type(error).__name__}: {error}: the script failed in an epoch that the resume skips and that has no "
                 "batches; it will be restarted, and get one dry-run batch in each such epoch"

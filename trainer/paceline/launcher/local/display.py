@@ -137,7 +137,8 @@ class TextDisplay:
         if failure.get("traceback"):
             for line in str(failure["traceback"]).rstrip().splitlines():
                 self._print(f"[red]|[/] {_shown(line)}")
-        self._print(f"[bold red]{_shown(failure['replica'])}[/]: {_shown(str(failure['message']))}")
+        message = "\n  ".join(map(_shown, str(failure["message"])[:LONGEST].split("\n")))
+        self._print(f"[bold red]{_shown(failure['replica'])}[/]: {message}")
         if failure["victims"]:
             self._print(f"[dim]stopped as a result: {', '.join(failure['victims'])}[/]")
 

@@ -206,7 +206,8 @@ class RunHistory:
         """Return True if all processes should be restarted after this failure."""
         if failure["kind"] == restart_policy.CHECKPOINT_SKIPPED:
             return self.request.resume != self.first_request.resume or self.request.resume_root is not None
-        return bool(failure.get("restart")) and self._can_resume and self._may_restart(self._is_counted(failure))
+        can_resume = self._can_resume or failure["kind"] == restart_policy.BATCH_NEEDED
+        return bool(failure.get("restart")) and can_resume and self._may_restart(self._is_counted(failure))
 
     def prepare_restart(
         self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False

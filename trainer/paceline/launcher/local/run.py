@@ -50,6 +50,10 @@ def _run(request: Request, display: Display, umask: int) -> int:
     ignored = cluster_only(request)
     if ignored:
         display.note(f"ignored in a local run: {', '.join(ignored)}")
+    if request.resume is not None and request.training.spec.checkpoint is None:
+        display.note(
+            "this run saves no further checkpoints; to save them, pass --checkpoint-every or set spec.checkpoint"
+        )
     if request.working_folder != request.folders[0]:
         display.note(
             f"the command was not found in the current directory: the workers run in {request.working_folder}, next "
