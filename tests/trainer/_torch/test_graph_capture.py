@@ -44,7 +44,7 @@ print("doctor:", torch_trials.run(findings.CAPTURE, Launch.from_environment(os.e
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("on_device")
-def test_only_the_scripts_own_thread_invalidates_a_capture(run, pytestconfig):
+def test_only_the_scripts_own_thread_invalidates_a_capture_on_a_device(run, pytestconfig):
     script = f"import sys; sys.path.append({str(pytestconfig.rootpath)!r}){CAPTURES}"
     outcome = run(script, strategy="AllReduce", workers=1)
     assert outcome.code == 0, outcome.output

@@ -35,8 +35,9 @@ for hook in (lambda: None, *hooks):
 def test_any_hook_that_raises_turns_off_with_one_warning(tmp_path):
     output, errors = observe(tmp_path, *script(tmp_path, EACH_HOOK_RAISES))
     warned = [line.partition(":")[0] for line in errors.splitlines() if "has stopped measuring" in line]
-    assert len(output.split()) > len(warned) == len(set(warned)) > 20, errors
-    assert len(set(output.split())) == 1
+    digests = [line for line in output.splitlines() if not line.startswith("[Gloo]")]
+    assert len(digests) > len(warned) == len(set(warned)) > 20, errors
+    assert len(set(digests)) == 1
 
 
 def test_error_from_a_signal_handler_passes():

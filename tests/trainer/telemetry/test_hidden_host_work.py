@@ -76,7 +76,7 @@ print(json.dumps({
 
 
 @pytest.mark.slow
-def test_host_time_costs_only_while_the_device_idles():
+def test_host_time_costs_only_while_the_simulated_device_idles():
     output = subprocess.check_output([sys.executable, "-c", SCRIPT], env=os.environ | simulated_device.variables())
     assert json.loads(output) == {
         "script": [{"wait script": 10}, {"wait script": 4, "step script": 6}, {"step script": 10}],
@@ -128,6 +128,6 @@ threading.Thread(target=wait).start()
 
 
 @pytest.mark.slow
-def test_only_the_training_threads_current_stream_has_waits():
+def test_only_the_training_threads_current_stream_has_waits_on_a_device():
     variables = os.environ | simulated_device.variables()
     assert subprocess.check_output([sys.executable, "-c", FOREIGN_WAITS], env=variables).split() == [b"1", b"0"]

@@ -44,6 +44,7 @@ def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]
     traces = []
     problems = []
     console = Console(stderr=True)
+    console.quiet = not console.is_terminal  # In rich 14.0, even a disabled bar ends with an empty line.
     bar = Progress(console=console, transient=True, disable=not console.is_terminal)
     with bar as progress, ThreadPoolExecutor(CONCURRENCY) as pool:
         answers = pool.map(_fetch, processes)

@@ -45,6 +45,8 @@ def compose(text: str) -> list[yaml.Node]:
             _check_nodes(node)
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
+        if error.problem == "exceeded maximum nesting depth":  # Newer versions of PyYAML may notice this first.
+            raise BadYaml(line, f"is nested deeper than {MAX_DEPTH} levels") from None
         has_tab = any(_TAB.match(source_line) for source_line in text.split("\n")[line - 1 : line])
         reason = "the line is indented with a tab; use spaces" if has_tab else printable(str(error.problem))
         raise BadYaml(line, f"not valid YAML: {reason}") from None

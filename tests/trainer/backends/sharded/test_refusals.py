@@ -104,6 +104,8 @@ distribute(fully_shard(nn.Linear(3, 3), mesh=init_device_mesh("cpu", (1,))))
 
 def test_torch_without_the_checkpoint_planner_is_refused(monkeypatch):
     monkeypatch.setattr(compat, "find", lambda _: None)
-    with pytest.raises(UsageError, match="which a sharded model needs; upgrade Paceline, or install torch") as raised:
+    with pytest.raises(
+        UsageError, match=r"which a sharded model needs; (upgrade Paceline, or )?install torch"
+    ) as raised:
         layout.Layout(0, 1)
     assert torch.__version__ in str(raised.value)
