@@ -37,6 +37,7 @@ PRELOADED = (
 )
 # Prefixes of the modules that may hold a script's objects.
 TORN_DOWN = ("__", "paceline", "torch.distributed.distributed_c10d", "torch.nn.modules.module", "torch.optim.optimizer")
+LAUNCHERS = ("paceline.cli", "torch.distributed.run", "# launcher")  # Prefixes of an argument.
 MAX_DESCRIPTORS = 32
 BASE_PATH = list(sys.path)
 BASE_ENVIRONMENT = dict(os.environ)
@@ -165,7 +166,7 @@ def forward(template: socket.socket, message: bytes, descriptors: list[int]) -> 
 def become(request: forking.ForkRequest, descriptors: list[int], report: int) -> forking.ForkRequest:
     """Turn this fork into the requested process, and report its pid."""
     kept = []
-    if "paceline.cli" in request.arguments:  # It starts workers and servers, which must be its own children.
+    if any(argument.startswith(LAUNCHERS) for argument in request.arguments):  # Workers must be its own children.
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork() == 0:
             os.setsid()

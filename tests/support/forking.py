@@ -28,6 +28,7 @@ MAX_MESSAGE_BYTES = 100_000
 STARTUP_FOLDER = str(Path(startup.__file__).parent)
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH_", "MKL_", "MALLOC_", "TZ", "COVERAGE_")
 IMITATED = {("PYTHONUNBUFFERED", "1"), ("PYTHONIOENCODING", "utf-8"), ("PYTHONHASHSEED", startup.HASH_SEED)}
+IMITATED.add(("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"))  # torchrun sets it, and only NCCL reads it.
 IMITATED_PATHS = (STARTUP_FOLDER, simulated_device.SITE)
 PLAIN_OPTIONS = {
     "args",

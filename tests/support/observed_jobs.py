@@ -37,7 +37,7 @@ def join(rank=0, size=1, name="store"):
     dist.init_process_group("gloo", f"file://{os.getcwd()}/{name}", rank=rank, world_size=size)
 """
 # Without these options of Popen, the command is forked from an interpreter that has imported torch.
-FORKS = """
+FORKS = """# launcher
 import subprocess
 class Popen(subprocess.Popen):
     def __init__(self, *arguments, close_fds=None, preexec_fn=None, **options):

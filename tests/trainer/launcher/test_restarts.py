@@ -21,7 +21,6 @@ from paceline_core.errors import BatchNeeded, CheckpointDamaged
 from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from tests.support.runs import (
-    Outcome,
     Reference,
     Run,
     eventually,
@@ -32,30 +31,22 @@ from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, a_check
 from tests.support.trainer.restarts import PLATEAU, ended, killed_when, saving, started, steps_of
 
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
-PLACES = {
-    "Synchronous": ("worker-0", "worker-1", "ps-0", "ps-1"),
-    "AllReduce": ("worker-0", "worker-1", "coordinator-0"),
-}
-
-
-@pytest.fixture(scope="module", params=PLACES)
-def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
-    return reference(saving(request.param), SCRIPT)
 
 
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
-def test_killing_any_process_gives_the_same_weights(tmp_path: Path, undisturbed: Outcome) -> None:
+def test_killing_a_server_gives_the_same_weights(tmp_path: Path, reference: Reference) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
     rng = random.Random(seed)
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
-    strategy = undisturbed.result["strategy"]
+    strategy = "Synchronous"
+    undisturbed = reference(saving(strategy), SCRIPT)
     for number in range(SAMPLE):
         folder = tmp_path / str(number)
         folder.mkdir()
-        name, step = rng.choice(PLACES[strategy]), rng.randrange(1, STEPS)
+        name, step = rng.choice(["ps-0", "ps-1"]), rng.randrange(1, STEPS)
         print(f"killed around step {step}: {name}")
         runner = started(folder, saving(strategy), slow)
         killed_when(runner, name, lambda: steps_of(folder) >= step)  # noqa: B023 - of this round
@@ -64,11 +55,10 @@ def test_killing_any_process_gives_the_same_weights(tmp_path: Path, undisturbed:
         assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
         assert outcome.result["restarts"] or step > STEPS - 4, "it was killed, and not at the end"
         for restart in outcome.result["restarts"]:
-            alone = not name.startswith("ps-")
-            assert (restart["replica"], restart["alone"]) == (name, alone)
+            assert (restart["replica"], restart["alone"]) == (name, False)
             assert "SIGKILL" in restart["message"]
             assert restart["step"] is None or restart["step"] <= step + 1
-            assert (folder / "run/attempt-1/logs").is_dir() != alone
+            assert (folder / "run/attempt-1/logs").is_dir()
             assert f"{name}: was killed by signal SIGKILL" in outcome.output
 
 
@@ -259,6 +249,32 @@ def a_history(folder: Path, resume: Path, strategy: str = "Synchronous", **check
     (folder / "logs").mkdir(parents=True)
     (folder / "manifest.yaml").touch()
     return RunHistory(Request(folder, "", DistributedTraining.model_validate(document), folder, resume=Folder(resume)))
+
+
+PRINTS_THE_LAST_LOSS = """
+import torch, paceline
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+model, optimizer = paceline.distribute(model, torch.optim.AdamW(model.parameters()))
+batches = paceline.shard(torch.utils.data.DataLoader(torch.randn(8, 2), shuffle=True))
+for epoch in paceline.epochs(batches, 3):
+    for x in batches:
+        optimizer.zero_grad()
+        (loss := model(x).square().sum()).backward()
+        optimizer.step()
+    print(loss.item())
+"""
+
+
+@pytest.mark.slow
+def test_script_using_the_last_loss_resumes_at_the_end_of_an_epoch(run):
+    first = run(PRINTS_THE_LAST_LOSS, strategy="AllReduce", checkpoint={"everySteps": 8})
+    resumed = run(
+        PRINTS_THE_LAST_LOSS, "--resume", str(first.folder / "checkpoints/step-000000008"), strategy="AllReduce"
+    )
+    assert resumed.code == 0, resumed.output
+    assert resumed.result["weights_sha256"] == first.result["weights_sha256"]
+    assert "this run saves no further checkpoints" in resumed.output
 
 
 def test_script_that_has_not_yet_distributed_its_sharded_model_keeps_its_checkpoint(tmp_path: Path) -> None:

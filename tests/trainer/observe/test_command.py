@@ -149,7 +149,7 @@ def test_training_is_unharmed_by_a_crash_of_the_analysis(tmp_path, weights):
         assert any("observing attempt 1" in line for line in process.stderr)
         family = [process.pid, *children(process)]
         assert not any(psutil.Process(pid).net_connections() for pid in family), "nothing listens"
-        os.kill(family[1], signal.SIGKILL)
+        os.kill(family[2], signal.SIGKILL)  # The first child is the tests' template process.
         output, errors = process.communicate("\n")
     assert (process.returncode, output) == (0, weights)
     assert "the analysis ended with code -9" in errors

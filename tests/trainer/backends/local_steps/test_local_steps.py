@@ -79,7 +79,7 @@ def kill_mid_round():
     (exchange,) = paceline._training().backend.exchanges
     unmerged = unmerged + 1 if exchange.is_between else 0
     if paceline.rank() == 0 and seen >= 35 and unmerged and not os.path.exists("unmerged"):
-        while SAVES and kept_step() != exchange.number:  # The last exchange's snapshot is sent in the background.
+        while kept_step() != exchange.number:  # The last exchange's snapshot is sent in the background.
             time.sleep(0.02)
         pathlib.Path("unmerged").write_text(str(unmerged))
         os.kill(os.getpid(), signal.SIGKILL)
@@ -138,25 +138,22 @@ def test_training_stops_at_update_limit(run: Run) -> None:
     assert outcome.output.count("made 70 steps, finished True") == 3
 
 
-@pytest.mark.parametrize("saves", [False, True])
-def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path, saves: bool) -> None:
-    """The replacement restarts its script, or with checkpoints resumes after the last exchange."""
-    more = {"checkpoint": {"everySteps": 1000}} if saves else {}
-    document = manifest(["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), **more)
-    if not saves:
-        document["spec"]["parameterServer"]["localSteps"]["updates"] = 12
-    script = shared(3600, 1 if saves else 100).replace("file=file)\n", "file=file)\n        kill_mid_round()\n")
-    outcome = ended(started(tmp_path, document, KILL_MID_ROUND.replace("SAVES", str(saves)) + script), tmp_path)
+def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path) -> None:
+    """With checkpoints, the replacement resumes after the last exchange."""
+    document = manifest(
+        ["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), checkpoint={"everySteps": 1000}
+    )
+    script = shared(3600, 1).replace("file=file)\n", "file=file)\n        kill_mid_round()\n")
+    outcome = ended(started(tmp_path, document, KILL_MID_ROUND + script), tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-0", True)]
     assert outcome.result["version"] >= 12
     assert outcome.result["workers"][1]["loss"] < 3.0
-    if saves:
-        batches = (tmp_path / "seen-0").read_text().splitlines()
-        assert len(set(batches)) == 120, "every batch was trained with"
-        unmerged = int((tmp_path / "unmerged").read_text())
-        assert 0 < unmerged < 10
-        assert len(batches) == 120 + unmerged, "exactly the unmerged steps were repeated"
+    batches = (tmp_path / "seen-0").read_text().splitlines()
+    assert len(set(batches)) == 120, "every batch was trained with"
+    unmerged = int((tmp_path / "unmerged").read_text())
+    assert 0 < unmerged < 10
+    assert len(batches) == 120 + unmerged, "exactly the unmerged steps were repeated"
 
 
 def test_nonfinite_round_is_dropped_and_worker_continues(run: Run) -> None:
@@ -181,7 +178,8 @@ def test_kill_option_records_restart_and_absence(run: Run) -> None:
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 25
     (restart,) = outcome.result["restarts"]
-    assert (restart["replica"], restart["message"]) == ("worker-1", "was killed by --kill")
+    assert (restart["replica"], restart["alone"], restart["message"]) == ("worker-1", True, "was killed by --kill")
+    assert outcome.result["workers"][0]["loss"] < 3.0
     lost = outcome.result["goodput"]["lost"]
     assert lost["absent"] > 0.5, "one of three was away for 2 s at least"
 

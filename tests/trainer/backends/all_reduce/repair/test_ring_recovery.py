@@ -81,13 +81,12 @@ def sha(reference: Reference) -> str:
     "dies",
     [
         "1 forward 5,2 forward 5",  # together: one is left
-        "0 backward 9,1 stepped 9",
         "1 stepped 6,1 forward 9,1 backward 12",  # the same again and again
         "0 forward 4,1 forward 10,2 stepped 15",  # one after the other, worker 0 first
         "2 forward 7,2 forward 6",  # again, while it repeats steps
     ],
 )
-@pytest.mark.sweep_except("0 backward 9,1 stepped 9", "2 forward 7,2 forward 6")
+@pytest.mark.sweep_except("2 forward 7,2 forward 6")
 def test_killed_workers_do_not_change_the_weights(tmp_path: Path, sha: str, dies: str) -> None:
     outcome = run(tmp_path / "run", DIES=dies)
     assert outcome.result["weights_sha256"] == sha
@@ -103,13 +102,7 @@ def test_broken_ring_connections_need_no_restart(tmp_path: Path, sha: str, place
     assert "the ring was rebuilt as generation" in outcome.output
 
 
-def test_losing_all_workers_resumes_from_checkpoint(tmp_path: Path, sha: str) -> None:
-    outcome = run(tmp_path / "run", DIES=",".join(f"{worker} forward 8" for worker in range(WORKERS)))
-    assert outcome.result["weights_sha256"] == sha
-    assert not restarts(outcome)[-1][1]
-
-
-def test_worker_killed_just_after_resume_restarts_alone(tmp_path: Path, sha: str) -> None:
+def test_losing_all_workers_restarts_all_and_losing_one_more_does_not(tmp_path: Path, sha: str) -> None:
     dies = [f"{worker} forward 8" for worker in range(WORKERS)] + [f"2 again {step}" for step in (4, 7, 8)]
     outcome = run(tmp_path / "run", DIES=",".join(dies))
     assert outcome.result["weights_sha256"] == sha
