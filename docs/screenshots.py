@@ -1,4 +1,4 @@
-"""Take the screenshots of the live page and the reports in docs/images, from two short trainings with a slow worker.
+"""Take the screenshots of the live page and the report in docs/images, from a short training with a slow worker.
 
 Run it with `make screenshots-pages` on an idle machine: other load changes which worker is slow, and by how much.
 """
@@ -21,7 +21,6 @@ IMAGES = Path(__file__).with_name("images")
 EXAMPLES = Path(__file__).parents[1] / "manifests/examples"
 PACELINE = (sys.executable, "-m", "paceline.cli")
 DESKTOP = ViewportSize(width=1200, height=900)
-PHONE = ViewportSize(width=390, height=900)
 EPOCHS = 30  # 660 steps, so that the training still runs while its live page is captured.
 LIVE_UPDATES = 300
 TIMEOUT_SECONDS = 600
@@ -55,53 +54,46 @@ def live_address(process: "subprocess.Popen[bytes]", run: Path) -> str:
     raise SystemExit("the training ended before it served its live page; see its output above")
 
 
-def open_page(browser: Browser, address: str, viewport: ViewportSize) -> Page:
+def open_page(browser: Browser, address: str) -> Page:
     """Open an address in a new tab."""
-    page = browser.new_page(viewport=viewport)
+    page = browser.new_page(viewport=DESKTOP)
     page.set_default_timeout(TIMEOUT_SECONDS * 1000)
     page.goto(address)
     return page
 
 
 def capture_live_page(browser: Browser, address: str) -> None:
-    """Capture the live page on a desktop and a phone, once it has curves and names the straggler."""
-    page = open_page(browser, address, DESKTOP)
+    """Capture the live page, once it has curves and names the straggler."""
+    page = open_page(browser, address)
     updates = page.locator(".tiles div", has=page.get_by_text("updates", exact=True)).locator("dd")
     while int(updates.inner_text().replace(",", "")) < LIVE_UPDATES:
         time.sleep(0.5)
     headline = " ".join(page.locator(".headline").inner_text().split())
     if "worker-2 makes the others wait" not in headline:
         raise SystemExit(f"the live page says {headline!r} instead of naming worker-2: try again on an idle machine")
-    last_section = page.locator("section").nth(1).bounding_box()  # The README shows the loss and the waiting times.
+    capture_top(page, 2, "live-page.png")
+
+
+def capture_top(page: Page, sections: int, name: str) -> None:
+    """Capture a page down to the end of its first few sections, and close it."""
+    last_section = page.locator("section").nth(sections - 1).bounding_box()
     assert last_section is not None
     height = last_section["y"] + last_section["height"] + 12
     clip = {"x": 0, "y": 0, "width": DESKTOP["width"], "height": height}
-    page.screenshot(path=IMAGES / "live-page.png", full_page=True, clip=clip)
-    page.close()
-    capture_whole(browser, address, PHONE, "live-page-phone.png")
-
-
-def capture_whole(browser: Browser, address: str, viewport: ViewportSize, name: str) -> None:
-    """Capture a page from top to bottom."""
-    page = open_page(browser, address, viewport)
-    page.screenshot(path=IMAGES / name, full_page=True)
+    page.screenshot(path=IMAGES / name, full_page=True, clip=clip)
     page.close()
 
 
 def main() -> None:
-    """Write the four images."""
+    """Write the two images."""
     if BROWSER is None:
         raise SystemExit("Chromium is not installed: install Debian's package `chromium`")
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=BROWSER)
-        synchronous = Path(folder, "synchronous")
-        asynchronous = Path(folder, "asynchronous")
-        with training("digits", synchronous) as address:
+        run = Path(folder, "synchronous")
+        with training("digits", run) as address:
             capture_live_page(browser, address)
-        with training("digits-async", asynchronous):
-            pass
-        for run in (synchronous, asynchronous):
-            capture_whole(browser, (run / "report.html").as_uri(), DESKTOP, f"report-{run.name}.png")
+        capture_top(open_page(browser, (run / "report.html").as_uri()), 4, "report-synchronous.png")
 
 
 if __name__ == "__main__":

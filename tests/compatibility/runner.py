@@ -28,6 +28,8 @@ from tests.support.runs import SERVER_WITH_GPU
 
 WORKERS = 2
 START_SECONDS, LIMIT_SECONDS = 90, 100  # A restarted host is slow to load PyTorch on a busy machine.
+# Without vector instructions, torch.compile need not probe for them in new interpreters.
+VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TORCHINDUCTOR_VEC_ISA_OK": "0"}
 Weights = list[dict[str, torch.Tensor]]  # of each model
 
 
@@ -63,7 +65,7 @@ class Host:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
-                env=os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | variables,
+                env=os.environ | VARIABLES | variables,
             )
         assert self._process.stdin is not None
         script = task["script"].replace('"cpu"', f'"{self._device}"')
