@@ -98,7 +98,7 @@ test-lowest: LOWEST := build/lowest-versions.txt
 test-lowest: ## `make test` on the lowest versions that pyproject.toml admits, in an environment of its own
 	@mkdir -p build
 	@sed -n '/^dependencies/,/^dev = /p' pyproject.toml | grep -oE '[a-z0-9-]+>=[0-9.]+' | sed 's/>=/==/' | sort -u >$(LOWEST)
-	@echo numpy==1.26.4 >>$(LOWEST)
+	@printf '%s\n' numpy==1.26.4 'pyarrow<23' >>$(LOWEST) # Later pyarrow can fail to import with NumPy 1.
 	@grep -E '^(pydantic|pyyaml)=' $(LOWEST) >build/lowest-overrides.txt
 	@UV_OVERRIDE=build/lowest-overrides.txt \
 		$(MAKE) --no-print-directory build/venv-lowest/.ready VENV=build/venv-lowest CONSTRAINTS=$(LOWEST)

@@ -169,7 +169,8 @@ def become(request: forking.ForkRequest, descriptors: list[int], report: int) ->
     if any(argument.startswith(LAUNCHERS) for argument in request.arguments):  # Workers must be its own children.
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork() == 0:
-            os.setsid()
+            if "paceline.cli" in request.arguments:  # Another launcher's children may join its process group.
+                os.setsid()
             close_all_but([0, 1, 2, theirs.fileno()], ours)
             return serve(theirs)
         theirs.close()

@@ -32,7 +32,7 @@ def tell(runner: subprocess.Popen[str], who: str) -> None:
         os.kill(pid, signal.SIGTERM)
 
 
-def told_at(tmp_path: Path, document: dict[str, Any], who: str, step: int = 6, script: str = SLOW) -> Outcome:
+def terminated_run(tmp_path: Path, document: dict[str, Any], who: str, step: int = 6, script: str = SLOW) -> Outcome:
     """Start a run, send SIGTERM to `who` after this many steps, and return the outcome."""
     runner = started(tmp_path, document, script)
     try:
@@ -43,7 +43,7 @@ def told_at(tmp_path: Path, document: dict[str, Any], who: str, step: int = 6, s
     return outcome
 
 
-def gone_on(tmp_path: Path, interrupted: Outcome) -> Outcome:
+def resume_from_hint(tmp_path: Path, interrupted: Outcome) -> Outcome:
     """Resume an interrupted run with the command that it printed."""
     match = SAVED.search(interrupted.output)
     assert match is not None, interrupted.output

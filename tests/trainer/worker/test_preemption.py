@@ -15,7 +15,7 @@ from paceline_core import limits, timeouts
 from paceline_core.modes import names
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.trainer.checkpoints import STEPS
-from tests.support.trainer.preemption import SLOW, gone_on, members, tell, told_at
+from tests.support.trainer.preemption import SLOW, members, resume_from_hint, tell, terminated_run
 from tests.support.trainer.restarts import ended, started, steps_of
 
 SELDOM = {"everySteps": 1000}  # so that whatever is saved was saved because of the signal
@@ -49,7 +49,7 @@ def test_sigterm_to_any_process_loses_no_step(
     tmp_path: Path, undisturbed: Outcome, who: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(timeouts.VARIABLE, '{"coordinator_exit": 25}')  # The last steps fit in, even on a busy machine.
-    outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), who)
+    outcome = terminated_run(tmp_path, saving(undisturbed.result["strategy"]), who)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     if undisturbed.result["strategy"] == "AllReduce" and who in ("first server", "last server"):
@@ -67,14 +67,14 @@ def test_sigterm_to_any_process_loses_no_step(
 @pytest.mark.slow
 @pytest.mark.sweep_except("Synchronous")
 def test_interrupted_run_saves_and_prints_how_to_resume(tmp_path: Path, undisturbed: Outcome) -> None:
-    outcome = told_at(tmp_path, saving(undisturbed.result["strategy"]), "runner")
+    outcome = terminated_run(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
     assert (
         "saving a checkpoint after the next update, then stopping; press Ctrl-C again to stop immediately"
         in outcome.output
     )
     steps = steps_of(tmp_path)
-    resumed = gone_on(tmp_path, outcome)
+    resumed = resume_from_hint(tmp_path, outcome)
     assert resumed.code == 0, resumed.output
     assert resumed.result["weights_sha256"] == undisturbed.result["weights_sha256"]
     assert f"from step {steps} of" in resumed.output, "the last step that was made"
@@ -88,7 +88,7 @@ def test_script_under_a_shell_saves_on_sigterm(tmp_path: Path, strategy: str) ->
     document = saving(strategy)
     container = document["spec"]["workers"]["template"]["spec"]["containers"][0]
     container["command"] = ["sh", "-c", "echo begins; python train.py; exit $?"]
-    outcome = told_at(tmp_path, document, "runner")
+    outcome = terminated_run(tmp_path, document, "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
     assert "saved: step " in outcome.output
 
@@ -97,7 +97,7 @@ def test_script_under_a_shell_saves_on_sigterm(tmp_path: Path, strategy: str) ->
 @pytest.mark.parametrize("strategy", OTHERS)
 @pytest.mark.sweep_except("Asynchronous")
 def test_terminated_worker_saves_before_it_is_replaced(tmp_path: Path, strategy: str) -> None:
-    outcome = told_at(tmp_path, saving(strategy), "worker-1")
+    outcome = terminated_run(tmp_path, saving(strategy), "worker-1")
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
     assert (restart["replica"], restart["alone"]) == ("worker-1", True)
@@ -110,11 +110,11 @@ def test_terminated_worker_saves_before_it_is_replaced(tmp_path: Path, strategy:
 @pytest.mark.parametrize("strategy", OTHERS)
 @pytest.mark.sweep
 def test_asynchronous_sigterm_loses_at_most_a_step_per_worker(tmp_path: Path, strategy: str, who: str) -> None:
-    outcome = told_at(tmp_path, saving(strategy), who)
+    outcome = terminated_run(tmp_path, saving(strategy), who)
     if who == "runner":
         assert outcome.code == 130, outcome.output
         before = outcome.result["version"]
-        outcome = gone_on(tmp_path, outcome)
+        outcome = resume_from_hint(tmp_path, outcome)
         newest = int(outcome.output.partition("from step ")[2].partition(" ")[0])
         assert before - newest <= 2, outcome.output
     assert outcome.code == 0, outcome.output
@@ -235,7 +235,7 @@ def mine(*_):
 def test_scripts_own_sigterm_handler_is_kept(tmp_path: Path, before: bool) -> None:
     sets, anchor = "signal.signal(signal.SIGTERM, mine)\n", "torch.manual_seed(100"
     script = OWN + (sets + SLOW if before else SLOW.replace(anchor, sets + anchor))
-    outcome = told_at(tmp_path, saving("Synchronous", runPolicy={"backoffLimit": 0}), "worker-1", script=script)
+    outcome = terminated_run(tmp_path, saving("Synchronous", runPolicy={"backoffLimit": 0}), "worker-1", script=script)
     assert outcome.code == 1, outcome.output
     assert "[worker-1] mine" in outcome.output
     assert f"worker-1 {TOLD}" not in outcome.output
@@ -267,7 +267,7 @@ def test_terminating_a_child_process_does_not_stop_the_worker(tmp_path: Path) ->
 def test_sigterm_without_checkpoints_saves_nothing(tmp_path: Path) -> None:
     document = saving("Synchronous")
     del document["spec"]["checkpoint"]
-    outcome = told_at(tmp_path, document, "runner")
+    outcome = terminated_run(tmp_path, document, "runner")
     assert outcome.code == 130, outcome.output
     assert TOLD not in outcome.output
     assert not re.search("sav(ed|ing)", outcome.output)

@@ -10,7 +10,7 @@ from paceline._torch.optimizer_hooks import on_step
 from paceline_core.timeouts import Timeouts
 from tests.support.runs import Run, manifest
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
-from tests.support.trainer.preemption import gone_on, told_at
+from tests.support.trainer.preemption import resume_from_hint, terminated_run
 from tests.support.trainer.restarts import ended, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -200,9 +200,9 @@ def test_killed_worker_does_not_block_full_quorum(run: Run, monkeypatch: pytest.
 def test_interrupt_saves_steps_of_unfinished_round(tmp_path: Path) -> None:
     saves = {"everySteps": 1000}
     document = manifest(["python", "train.py"], workers=2, parameterServer=local(steps=1000), checkpoint=saves)
-    outcome = told_at(tmp_path, document, "runner", step=30, script=shared(2400))
+    outcome = terminated_run(tmp_path, document, "runner", step=30, script=shared(2400))
     assert outcome.code == 130, outcome.output
-    resumed = gone_on(tmp_path, outcome)
+    resumed = resume_from_hint(tmp_path, outcome)
     assert resumed.code == 0, resumed.output
     assert "from step 1 of" in resumed.output
     for worker in range(2):

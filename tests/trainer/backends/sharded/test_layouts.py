@@ -12,7 +12,7 @@ from paceline import cli
 from paceline.checkpoint.storage import lookup
 from tests.scripts import sharded
 from tests.support.runs import manifest, write
-from tests.support.trainer.preemption import gone_on
+from tests.support.trainer.preemption import resume_from_hint
 from tests.support.trainer.restarts import ended, started
 from tests.support.trainer.sharded import HOOKS, KILL
 
@@ -123,7 +123,7 @@ def test_sigterm_saves_all_shards_and_loses_no_step(undisturbed, tmp_path):
     interrupted = ended(started(tmp_path, document, script("fsdp", hook=terminate + slow_down)), tmp_path)
     (checkpoint,) = (interrupted.folder / "checkpoints").glob("step-*")
     assert 6 <= json.loads((checkpoint / "checkpoint.json").read_text())["step"] < 12
-    assert_same_weights(gone_on(tmp_path, interrupted), undisturbed("fsdp", workers=2))
+    assert_same_weights(resume_from_hint(tmp_path, interrupted), undisturbed("fsdp", workers=2))
 
 
 @pytest.mark.sweep
