@@ -12,6 +12,8 @@ PINS = $(addprefix --constraint ,$(CONSTRAINTS))
 # Tests of what the lowest PyTorch lacks: an optimizer, a state of SWALR without functions, devices written in Python,
 # and a separate timeout for connecting.
 LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
+# These rows need an Adagrad that creates its state lazily, and Lightning's WeightAveraging.
+LOWEST_LACKS += or accelerate-fsdp2 or lightning-servers
 # More pytest processes than cores, because a training spends much of its time waiting.
 JOBS ?= 5
 PARALLEL := -n $(JOBS) --dist worksteal

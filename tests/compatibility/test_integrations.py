@@ -90,7 +90,7 @@ def middle_checkpoint(trained):
 
 
 @pytest.mark.parametrize("mode", AVERAGES_EACH_STEP)
-@pytest.mark.sweep_except("Synchronous-trainer", "AllReduce-accelerate")
+@pytest.mark.sweep_except("Synchronous-trainer", "AllReduce-accelerate", "AllReduce-lightning")
 def test_run_with_a_killed_worker_matches_one_process(tmp_path, integration, mode, undisturbed):
     trained = train(tmp_path, integration, mode, KILL="1")
     assert "worker-1 rejoined" in trained.output

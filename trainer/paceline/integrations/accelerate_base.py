@@ -55,6 +55,12 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
             environment.check_movable(model)
         return super().prepare_model(model, device_placement, evaluation_mode=True)
 
+    def shard_model(self, model: torch.nn.Module) -> Any:
+        """Shard a model that has no optimizer yet. Accelerate 1.15 and older insist on one, so pass a placeholder."""
+        sharded, placeholder = self.prepare(model, torch.optim.SGD([next(model.parameters())]))
+        self._optimizers.remove(placeholder)
+        return sharded
+
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap a distributed optimizer. Placing its state would fetch it from the servers and load it again."""
         del device_placement

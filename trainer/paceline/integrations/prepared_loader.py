@@ -50,7 +50,10 @@ class PreparedBatches:
         order_by_epoch(loader, mix(seed, self.data_set.number), epoch)
         loader.set_epoch(epoch)
         skipped = before + self.skipped
-        source = iter(skip_first_batches(loader, skipped - 1) if skipped else loader)
+        if skipped:
+            loader = skip_first_batches(loader, skipped - 1)
+            loader.set_epoch(epoch)  # In older versions of Accelerate, the new loader starts at epoch 0.
+        source = iter(loader)
         if skipped:
             next(source, None)  # Starting draws random numbers and prefetches, which must precede `on_start`.
         on_start()

@@ -98,7 +98,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if not environment.is_worker():
             return position
         if self.is_fsdp_enabled:  # Trainer would shard the model only after it has chosen where to resume.
-            self.model = self.model_wrapped = self.accelerator.prepare(self.model)
+            self.model = self.model_wrapped = self.accelerator.shard_model(self.model)
             reshard(self.model)
         self.create_optimizer()
         self._progress = TrainerProgress(self, NAME, self._totals)

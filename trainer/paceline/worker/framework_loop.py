@@ -157,5 +157,8 @@ def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_n
     """Clip the workers' mean gradient, and return the norm of this worker's `.grad`."""
     parameters = list(parameters)
     if max_norm > 0 and training.clip_on_servers(parameters, max_norm):
-        return torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None])
+        gradients = (each.grad for each in parameters if each.grad is not None)
+        return torch.nn.utils.get_total_norm(
+            [each.coalesce().values() if each.is_sparse else each for each in gradients]
+        )
     return torch.nn.utils.clip_grad_norm_(parameters, max_norm)
