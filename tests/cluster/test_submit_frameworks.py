@@ -72,7 +72,7 @@ def test_readme_commands_work_in_the_clone(user):
     readme = (ROOT / "README.md").read_text()
     names = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT)
     subprocess.run(["xargs", "-0", "cp", "--parents", "-t", user.folder], input=names, cwd=ROOT, check=True)
-    (words,) = re.findall(r"^\$ \.venv/bin/paceline (submit train\.py.*?) *(?:#.*)?$", readme, re.MULTILINE)
+    (words,) = re.findall(r"^\$ paceline (submit train\.py.*?) *(?:#.*)?$", readme, re.MULTILINE)
     assert "Succeeded: " in user.paceline(words)
     (results,) = user.folder.glob("runs/train-*")
     assert (results / "weights.safetensors").exists()

@@ -23,7 +23,7 @@ rows = [{"input_ids": row, "labels": row} for row in torch.randint(37, (40, 8))]
 arguments = TrainingArguments(
     "out", use_cpu=True, max_steps=12, per_device_train_batch_size=2, gradient_accumulation_steps=2,
     learning_rate=0.01, report_to=[], save_strategy="no", disable_tqdm=True, eval_strategy="steps", eval_steps=4,
-    fsdp=True, fsdp_config={"version": 2, "activation_checkpointing": True},
+    fsdp="full_shard auto_wrap", fsdp_config={"version": 2, "activation_checkpointing": True},
 )
 Trainer(model=model, args=arguments, train_dataset=rows, eval_dataset=rows[:4]).train()
 """

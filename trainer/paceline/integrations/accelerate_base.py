@@ -61,6 +61,19 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
         self._optimizers.remove(placeholder)
         return sharded
 
+    @contextmanager
+    def preparing_again(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+        """Keep the result of `shard_model` and its optimizer as they are, while Trainer prepares them once more."""
+        plugin = self.state.fsdp_plugin
+        recomputes = plugin.activation_checkpointing
+        plugin.activation_checkpointing = False
+        # Accelerate finds the parameters again by address, which all empty shards share.
+        parameters = [list(group["params"]) for group in optimizer.param_groups]
+        yield
+        plugin.activation_checkpointing = recomputes
+        for group, own in zip(optimizer.param_groups, parameters, strict=True):
+            group["params"] = own
+
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap a distributed optimizer. Placing its state would fetch it from the servers and load it again."""
         del device_placement

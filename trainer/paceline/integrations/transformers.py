@@ -5,6 +5,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -112,12 +113,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if self._progress is None:
             return super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint, *more, **keywords)
         resumes = self._progress.saved is not None  # Paceline's checkpoint takes precedence.
-        parameters = [list(group["params"]) for group in self.optimizer.param_groups]
         folder = None if resumes else resume_from_checkpoint
-        prepared = super()._prepare_for_training(max_steps, train_dataloader, folder, *more, **keywords)
-        if self.is_fsdp_enabled:  # Accelerate finds the parameters again by address, which all empty shards share.
-            for group, own in zip(self.optimizer.param_groups, parameters, strict=True):
-                group["params"] = own
+        with self.accelerator.preparing_again(self.optimizer) if self.is_fsdp_enabled else nullcontext():
+            prepared = super()._prepare_for_training(max_steps, train_dataloader, folder, *more, **keywords)
         if resumes:
             self._progress.restore_schedule()
         return prepared
