@@ -4,6 +4,7 @@ Run it with `make screenshots-pages` on an idle machine: other load changes whic
 """
 
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,6 +20,7 @@ from tests.observability.browser import BROWSER
 
 IMAGES = Path(__file__).with_name("images")
 EXAMPLES = Path(__file__).parents[1] / "manifests/examples"
+SCRIPT = Path(__file__).parents[1] / "trainer/paceline/examples/digits.py"
 PACELINE = (sys.executable, "-m", "paceline.cli")
 DESKTOP = ViewportSize(width=1200, height=900)
 EPOCHS = 30  # 660 steps, so that the training still runs while its live page is captured.
@@ -29,8 +31,10 @@ TIMEOUT_SECONDS = 600
 @contextmanager
 def training(example: str, run: Path) -> Iterator[str]:
     """Run an example with a slow worker-2 and yield its live page's address. Then wait for it, and write its report."""
+    shutil.copy(SCRIPT, run.with_name("train.py"))  # The pages would show the full path of a script elsewhere.
+    words = ["python", "train.py", "--epochs", str(EPOCHS)]
     document = yaml.safe_load((EXAMPLES / f"{example}.yaml").read_text())
-    document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] += ["--epochs", str(EPOCHS)]
+    document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] = words
     file = run.with_suffix(".yaml")
     file.write_text(yaml.safe_dump(document, sort_keys=False))
     command = [*PACELINE, "run", file.name, "--run-dir", run.name, "--slow", "worker-2=80ms"]

@@ -22,6 +22,13 @@ SOON = 15.0  # until something is seen, and until it is not any more
 LATE = """(
     0.2 * (paceline.rank() == 1 and SLOW_FROM <= passed() < SLOW_UNTIL)
     + (STALLED_UNTIL - passed()) * (paceline.rank() == 0 and STALLED_FROM <= passed() < STALLED_UNTIL))"""
+DELAYS = f"""
+class Slow(torch.nn.Module):
+    def forward(self, x):
+        time.sleep({LATE})
+        return x
+model.append(Slow())
+"""
 CLOCK = """
 began = time.monotonic()
 def passed():
@@ -41,7 +48,7 @@ def with_times(text: str) -> str:
 def page(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     """Run the training through all its incidents, and yield its dashboard."""
     folder = tmp_path_factory.mktemp("drawn")
-    script = runs.script(runs.TOGETHER + CLOCK, with_times(LATE)).replace(
+    script = runs.script(runs.TOGETHER + CLOCK + with_times(DELAYS)).replace(
         "paceline.report(loss=loss)", with_times(REPORTED)
     )
     plan = Asked("happens", "Synchronous", more={"checkpoint": {"everySteps": 20}})

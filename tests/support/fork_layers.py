@@ -35,7 +35,7 @@ LAYERS = (
     ),
     Layer(
         ("scipy.signal", "sklearn.datasets", "sklearn.metrics", "sklearn.model_selection"),
-        r"(import|from) ([\w.]+, )*sklearn",
+        r"(import|from) ([\w.]+, )*sklearn|paceline\.examples\.digits",
     ),
     Layer(
         ("transformers.trainer",),

@@ -107,6 +107,7 @@ def waiting(facts: Facts) -> Section | None:
             {"lag": totals.lag},
             f"{formatting.duration(totals.lag)}, {totals.lag / total:.0%}",
             w == facts.named,
+            colour_of(w, facts),
         )
         for w, totals in facts.worst_first[:MAX_ROWS]
     ]

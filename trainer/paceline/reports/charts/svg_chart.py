@@ -50,6 +50,7 @@ class Bar:
     parts: Mapping[str, float]
     value: str  # The label at the end of the bar.
     strong: bool = False
+    style: str = ""  # A CSS class with the colour for parts that have none.
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,11 @@ def rows(caption: str, bars: Sequence[Bar], formatter: Formatter, legend: Mappin
         elements.append(_text(0, top + 12, bar.name, text, "end", -BESIDE))
         for part, value in bar.parts.items():
             width = value * scale
-            elements.append(_rect(left, top, width, THICK, f"p-{part}", f"{bar.name}: {part} {formatter(value)}"))
+            elements.append(
+                _rect(
+                    left, top, width, THICK, f"p-{part} {bar.style}".strip(), f"{bar.name}: {part} {formatter(value)}"
+                )
+            )
             left += width
         elements.append(_text(left, top + 12, bar.value, text, "start", BESIDE))
     return of_elements(

@@ -111,4 +111,6 @@ def _either(first: Sample, second: Sample) -> Sample:
 
 def _switches() -> int:
     """Return how often this thread has given up its CPU, or 0 if the system does not count that."""
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
+    if sys.platform == "linux":
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+    return 0
