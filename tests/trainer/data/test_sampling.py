@@ -702,7 +702,7 @@ def test_epochs_accepts_an_unsharded_loader(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_stop_iteration_after_resume_is_explained() -> None:
-    resume = SimpleNamespace(snapshot=object(), is_before_position=False)
+    resume = SimpleNamespace(snapshot=object(), is_before_position=False, follows_empty_epoch=True)
     training: Any = SimpleNamespace(backend=None, resume=resume, _has_read_data=True, needs_dry_runs=False)
     training.launch = SimpleNamespace(shares_gpu=False)
     assert "for x, y in batches" in str(Training._explain(training, StopIteration()))

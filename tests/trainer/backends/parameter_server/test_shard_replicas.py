@@ -17,6 +17,7 @@ from torch import nn
 from paceline.backends.parameter_server.replication.replica_holder import ShardReplica
 from paceline.backends.parameter_server.replication.replication import Replication
 from paceline.backends.parameter_server.server.gradient_norm import REPLICATED
+from paceline.backends.parameter_server.service import ParameterService
 from paceline.transport import endpoint
 from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
@@ -104,11 +105,16 @@ class Servers:
 
 
 @pytest.fixture
-def serving(tmp_path: Path) -> Iterator[Callable[..., Servers]]:
+def serving(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Servers]]:
     groups = list[Servers]()
+    opened = []
+    original = ParameterService._open
+    monkeypatch.setattr(ParameterService, "_open", lambda service: (original(service), opened.append(service)))
 
     def start(shards: int, **more: Any) -> Servers:
         groups.append(Servers(tmp_path, shards, **more))
+        # A starting server looks for server 0's probe, which is removed when server 0 stops.
+        eventually(lambda: all(served.service in opened for served in groups[-1].served))
         return groups[-1]
 
     yield start
