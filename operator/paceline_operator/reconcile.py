@@ -181,6 +181,9 @@ class Reconciler:
         pods = await _offload(items, in_place.as_reported, pods, links.reports)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         observed = replace(observed, linked=links.linked, is_linking=links.is_linking)
+        if reporting := self._cache.reporting_pod(key):
+            last_seen = [p for p in observe.pods([reporting], subject.uid) if p.attempt == state.attempt]
+            observed = replace(observed, last_seen=last_seen)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _first_server(servers) if state.result is None else None
         world_size = observed.as_started.spec.world_size

@@ -425,6 +425,27 @@ def test_training_stays_suspended_if_pod_deletion_fails() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("is_watch_late", [False, True], ids=["watched", "listed-first"])
+def test_final_checkpoint_is_reported_if_the_server_is_gone_before_a_reconcile(is_watch_late: bool) -> None:
+    async def test(api: Api, api_client: client.ApiClient) -> None:
+        operator = Operator(api_client)
+        api.create(checkpoint={"everySteps": 50, "to": "s3://bucket/checkpoints"})
+        await running(api, operator)
+        api.kept = {"digits-ps-0"}
+        api.change("runPolicy.suspend", True)
+        await operator.reconcile()
+        api.end("digits-ps-0", message=json.dumps({"summary": {"checkpoint": {"step": 12, "updates_since": 0}}}))
+        server = api.pods.pop("digits-ps-0")
+        if is_watch_late:
+            await operator.reconcile()
+        operator.cache.record_pod(KEY, server)
+        await operator.reconcile()
+        assert api.status()["checkpoint"] == {"step": 12, "updatesSince": 0, "failedSaves": 0}
+        assert "resumes from the checkpoint at step 12" in api.status()["message"]
+
+    run(test)
+
+
 def test_progress_is_written_after_the_clock_is_set_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_writer, "WRITE_SECONDS", 0.0)
     monkeypatch.setattr(status_writer, "WRITES_A_SECOND", 1e9)

@@ -34,7 +34,9 @@ def needs_dry_run(observed: Observed) -> bool:
 
 def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointStatus | None:
     """Return what the training reports about its checkpoints, or left in its termination message."""
-    return progress.checkpoint if progress else training_answer.checkpoint_at_failure(observed.current)
+    if progress:
+        return progress.checkpoint
+    return training_answer.checkpoint_at_failure([*observed.current, *observed.last_seen])
 
 
 def figures(observed: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> Object:

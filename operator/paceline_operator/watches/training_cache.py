@@ -27,6 +27,7 @@ class _Known:
     pods: dict[str, Object] = field(default_factory=dict)  # by UID
     complete: bool | None = None  # True after a direct read, False if one is needed, None if fed only by watches.
     pod_edits: int = 0
+    reporting_pod: Object | None = None
 
     def uids(self) -> Iterable[str]:
         """Return the UIDs of the training and its pods."""
@@ -59,6 +60,13 @@ class TrainingCache:
         """Return the pods with this training's label, without their large specs, in the form `observe.pods` reads."""
         return list(self._known[key].pods.values()) if key in self._known else []
 
+    def reporting_pod(self, key: Key) -> Object | None:
+        """Return the last state seen of shard 0 or the coordinator, even if that pod is gone.
+
+        The kubelet removes a terminating pod right after it writes the termination message, often before a reconcile.
+        """
+        return self._known[key].reporting_pod if key in self._known else None
+
     def pod_edits(self, key: Key) -> int:
         """Return how often someone has edited a pod's training, role, ordinal, attempt or incarnation."""
         return self._known[key].pod_edits if key in self._known else 0
@@ -85,6 +93,7 @@ class TrainingCache:
         # Parse first, so that the version of a malformed pod is not recorded.
         if not gone and (before is None or _version(before) != _version(pod)):
             entry = cached_pod(pod, before, self._wall_clock())
+            self._keep_if_reporting(key, entry)  # A list may have shown its deletion already.
         if self._is_late(pod, gone):
             return
         pods = self._known.setdefault(key, _Known()).pods
@@ -148,6 +157,14 @@ class TrainingCache:
         """Make the next reconcile read this training directly, because the cache is or may be stale."""
         if key in self._known:
             self._known[key].complete = False
+
+    def _keep_if_reporting(self, key: Key, entry: Object) -> None:
+        known = self._known.get(key)
+        pod = entry["pod"]
+        if known is None or pod is None or pod.is_worker or pod.ordinal != 0:
+            return
+        if known.reporting_pod is None or _version(known.reporting_pod) < _version(entry):
+            known.reporting_pod = entry
 
     def _is_late(self, item: Object, gone: bool) -> bool:
         """Return True if a newer version of this object is known. Otherwise record this version.
