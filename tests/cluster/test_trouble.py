@@ -1,6 +1,6 @@
 """Failures on a real cluster produce a status that says what happened and what to do.
 
-Each message is in docs/troubleshooting.md or expected_output.txt, word for word except for names and numbers.
+Each message is in expected_output.txt, word for word except for names and numbers.
 """
 
 import json

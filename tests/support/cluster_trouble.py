@@ -11,7 +11,7 @@ from tests.cluster.conftest import (
 )
 
 GUIDE = (ROOT / "docs/troubleshooting.md").read_text()
-EXPECTED_OUTPUT = GUIDE + (ROOT / "tests/cluster/expected_output.txt").read_text()
+EXPECTED_OUTPUT = (ROOT / "tests/cluster/expected_output.txt").read_text()
 
 
 def documented(trainings: Trainings, name: str) -> None:
@@ -28,10 +28,10 @@ def documented(trainings: Trainings, name: str) -> None:
 
 def explained(status: dict[str, Any]) -> None:
     """Check that the guide lists the status's reason, and that its message is an expected one."""
-    text = " ".join(re.sub("^> ", "", EXPECTED_OUTPUT, flags=re.MULTILINE).split())
+    text = " ".join(EXPECTED_OUTPUT.split())
     assert f"`{status['reason']}`" in GUIDE, status["reason"]
     wanted = pattern(status["message"])
-    assert re.search(wanted, text), f"neither the guide nor expected_output.txt shows: {status['message']}"
+    assert re.search(wanted, text), f"expected_output.txt lacks: {status['message']}"
 
 
 def shown(line: str) -> str:
