@@ -210,9 +210,9 @@ def test_stacks_command_collects_from_cluster_pods(
 
 
 SCRIPT = """
-import ctypes, os, time, torch
+import ctypes, os, signal, time, torch
 import torch.distributed as dist
-
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])  # A child of `perf record` inherits this.
 rank = int(os.environ["PACELINE_ORDINAL"])
 
 def read_share():

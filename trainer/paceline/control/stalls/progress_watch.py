@@ -105,7 +105,8 @@ class ProgressWatch:
 
     def _run(self, process: "subprocess.Popen[bytes]", started: threading.Event) -> None:
         assert process.stdin is not None, "it is a pipe"
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {watchdog.DUMP})
+        # A parent such as `perf record` may have blocked the dump signal, so replace the inherited mask.
+        signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {watchdog.DUMP})
         try:
             for line in self._samples():
                 process.stdin.write(line.encode())
