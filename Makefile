@@ -95,13 +95,13 @@ sweep-local: $(READY) ## the sweep without a cluster; PART="tests/core ..." sele
 sweep-cluster: $(READY) ## the sweep's tests with a real cluster (needs root)
 	@$(SWEEP); tests/cluster/run sweep
 
-# The overrides are needed because the operator's Kubernetes client asks for newer versions than the trainer does.
+# The overrides are needed because the Kubernetes client and twine ask for newer versions than the trainer does.
 test-lowest: LOWEST := build/lowest-versions.txt
 test-lowest: ## `make test` on the lowest versions that pyproject.toml admits, in an environment of its own
 	@mkdir -p build
 	@sed -n '/^dependencies/,/^dev = /p' pyproject.toml | grep -oE '[a-z0-9-]+>=[0-9.]+' | sed 's/>=/==/' | sort -u >$(LOWEST)
 	@printf '%s\n' numpy==1.26.4 'pyarrow<23' >>$(LOWEST) # Later pyarrow can fail to import with NumPy 1.
-	@grep -E '^(pydantic|pyyaml)=' $(LOWEST) >build/lowest-overrides.txt
+	@grep -E '^(pydantic|pyyaml|rich)=' $(LOWEST) >build/lowest-overrides.txt
 	@UV_OVERRIDE=build/lowest-overrides.txt \
 		$(MAKE) --no-print-directory build/venv-lowest/.ready VENV=build/venv-lowest CONSTRAINTS=$(LOWEST)
 	@PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -k 'not ($(LOWEST_LACKS))'" $(MAKE) --no-print-directory test VENV=build/venv-lowest
