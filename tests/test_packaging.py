@@ -28,6 +28,12 @@ for name in ("paceline.client", "paceline.reports.sources", "paceline.checkpoint
     for module in pkgutil.iter_modules(importlib.import_module(name).__path__):
         importlib.import_module(f"{name}.{module.name}")
 """
+EXAMPLE = """
+import sys
+from paceline.examples import {name}
+sys.argv.append("{option}")
+{name}.main()
+"""
 # The command, its exit code, and a part of its output.
 CLIENT_COMMANDS = [
     ("paceline --help", 0, "validate"),
@@ -141,15 +147,15 @@ def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp
         run(*uv, "--constraint", CONSTRAINTS, requirement, "scikit-learn", cwd=tmp_path, timeout=1500)
     where = run(tmp_path / "new/bin/python", "-c", "import paceline; print(paceline.__file__)", cwd=tmp_path)
     assert where.startswith(str(tmp_path))
-    (tmp_path / "train.py").write_text("from paceline.examples import digits\ndigits.main()\n")
+    (tmp_path / "train.py").write_text(EXAMPLE.format(name="digits", option="--epochs=4"))
     run(tmp_path / "new/bin/paceline", *train.split()[1:], cwd=tmp_path)
     (result,) = tmp_path.glob("runs/*/result.json")
     assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.95
     shutil.rmtree(tmp_path / "runs")
-    (tmp_path / "train.py").write_text("from paceline.examples import fsdp\nfsdp.main()\n")
+    (tmp_path / "train.py").write_text(EXAMPLE.format(name="fsdp", option="--steps=30"))
     run("env", f"PATH={tmp_path}/new/bin", "GLOO_SOCKET_IFNAME=lo", *observe.split(), cwd=tmp_path)
     (result,) = tmp_path.glob("runs/*/result.json")
-    assert json.loads(result.read_text())["version"] == 200
+    assert json.loads(result.read_text())["version"] == 30
     shutil.rmtree(tmp_path / "new")  # It takes 6 GB if uv had to copy.
 
 

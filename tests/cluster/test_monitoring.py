@@ -40,7 +40,7 @@ from tests.support.charts_chart import CHART
 from tests.support.charts_monitoring import snippet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.exclusive, OWN_ONLY]
-MODES = {"waits": "Synchronous", "goes-on": "Asynchronous", "ring": "AllReduce"}
+MODES = {"waits": "Synchronous", "async": "Asynchronous", "ring": "AllReduce"}
 ROUNDS = ("waits", "ring")
 PLACE = ("namespace", "pod", "node")
 GROUPS = yaml.safe_load((CHART / "rules/paceline.yaml").read_text())["groups"]
@@ -161,7 +161,7 @@ def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, nam
 
 
 def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> None:
-    page = watched.training("goes-on")
+    page = watched.training("async")
     assert page.shown("Own seconds per step")[0][0] == SLOW
     assert page.shown("Staleness by worker", "worker {{worker}}")[0][0] == SLOW
 

@@ -20,7 +20,7 @@ __all__ = ["run"]
 RUNS = (
     Asked("waits", "Synchronous", "compute", servers=2),
     Asked(
-        "goes-on",
+        "async",
         "Asynchronous",
         "compute",
         more={"parameterServer": {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}},

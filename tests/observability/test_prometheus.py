@@ -116,7 +116,7 @@ def test_dashboard_lists_the_straggler_first_with_its_cause(watched: Watched, na
 
 
 def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> None:
-    page = watched.dashboard("goes-on")
+    page = watched.dashboard("async")
     (worker, own, _), (_, others, _), *_ = page.shown("Own seconds per step")
     assert worker == SLOW
     assert own - others == pytest.approx(LATE, rel=0.3)
@@ -170,7 +170,7 @@ def test_every_process_is_scraped(watched: Watched) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "process"), [("waits", "ps-1"), ("waits", "worker-0"), ("goes-on", "ps-0"), ("ring", "coordinator-0")]
+    ("name", "process"), [("waits", "ps-1"), ("waits", "worker-0"), ("async", "ps-0"), ("ring", "coordinator-0")]
 )
 def test_process_metrics_pass_promtool(watched: Watched, name: str, process: str) -> None:
     with urllib.request.urlopen(watched.trainings[name].metrics[process], timeout=10) as answer:

@@ -10,7 +10,7 @@ from tests.support.runs import manifest
 
 WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch
 SAMPLES = WORKERS * BATCHES * 4
-# Who takes a lost worker's place comes LATE seconds later; a batch is known by its first sample.
+# A replacement takes LATE seconds longer to start. A batch is identified by its first sample.
 SCRIPT = f"""
 import os, time, torch, paceline
 from torch import nn

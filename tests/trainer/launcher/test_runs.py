@@ -68,18 +68,6 @@ def test_stale_rejections_hit_mostly_the_slow_worker(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_replay_is_bit_identical_and_a_rerun_is_not(run: Run) -> None:
-    spec = {"workers": 4, "servers": 2, "strategy": "Asynchronous"}
-    first = run(script(40, 0), **spec)
-    again = run(script(40, 0), "--replay", str(first.folder), **spec)
-    assert (first.code, again.code) == (0, 0), again.output
-    assert again.result["weights_sha256"] == first.result["weights_sha256"]
-    assert again.result["replay_of"] == str(first.folder)
-    free = run(script(40, 0), **spec)
-    assert free.result["weights_sha256"] != first.result["weights_sha256"]
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.sweep
 def test_replay_of_a_changed_script_names_the_extra_step(run: Run, servers: int) -> None:

@@ -53,14 +53,16 @@ def test_each_strategy_names_and_handles_slow_worker(run: Run, mode: Mode) -> No
     assert (lost.get("rework", 0.0) > 0.0) == mode.knobs.rejects_late
 
 
-@pytest.mark.sweep_except("Synchronous")
+@pytest.mark.sweep_except("Synchronous", "Asynchronous")
 def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> None:
     settings = {"strategy": mode.name, "workers": WORKERS, "servers": 1 if mode.ring else 2}
     first = ended(run(script(40, 0.002), "--slow", f"worker-{SLOW}=20ms", **settings))
     replay = ["--replay", str(first.folder)] if mode.knobs.order_matters else []
     again = ended(run(script(40, 0.002), *replay, **settings))
     assert first.result["weights_sha256"] == again.result["weights_sha256"]
-    if not mode.knobs.order_matters:
+    if mode.knobs.order_matters:
+        assert again.result["replay_of"] == str(first.folder)
+    else:
         refused = run(script(40, 0.002), "--replay", str(first.folder), **settings)
         assert refused.code == 2
         assert "need it; the others give the same weights each time" in refused.output
