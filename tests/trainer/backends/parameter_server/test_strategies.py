@@ -62,6 +62,9 @@ def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> N
     assert first.result["weights_sha256"] == again.result["weights_sha256"]
     if mode.knobs.order_matters:
         assert again.result["replay_of"] == str(first.folder)
+        if mode.knobs.local is None:  # By default, LocalSteps waits for all workers.
+            unordered = ended(run(script(40, 0.002), **settings))
+            assert unordered.result["weights_sha256"] != first.result["weights_sha256"]
     else:
         refused = run(script(40, 0.002), "--replay", str(first.folder), **settings)
         assert refused.code == 2
