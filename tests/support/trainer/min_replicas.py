@@ -6,16 +6,20 @@ from typing import Any
 
 from paceline.backends.parameter_server.server.sequencer import read_arrivals
 from paceline_core.replay import Entry
-from tests.support.runs import manifest
+from tests.support.runs import eventually, manifest
 
 WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch
 SAMPLES = WORKERS * BATCHES * 4
-# A replacement takes LATE seconds longer to start. A batch is identified by its first sample.
+WAIT_WHILE_HELD = """
+while os.environ.get("PACELINE_INCARNATION", "0") != "0" and os.path.exists(os.environ["SEEN"] + "-held"):
+    time.sleep(0.05)
+"""
+# A batch is identified by its first sample.
 SCRIPT = f"""
 import os, time, torch, paceline
 from torch import nn
 torch.manual_seed(3)
-if os.environ.get("PACELINE_INCARNATION", "0") != "0": time.sleep(float(os.environ["LATE"]))
+{WAIT_WHILE_HELD}
 data = torch.utils.data.TensorDataset(torch.arange({SAMPLES}), torch.randn({SAMPLES}, 6))
 model = nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.3), nn.Linear(16, 1))
 model, optimizer = paceline.distribute(model, torch.optim.Adam(model.parameters(), lr=0.01))
@@ -44,6 +48,19 @@ def asked(least: int = 2, how: str = "Continue", **checkpoint: Any) -> dict[str,
     )
     document["spec"]["workers"] |= {"minReplicas": least, "onLoss": how}
     return document
+
+
+def hold_replacements(folder: Path) -> None:
+    """Make replacement workers wait before they join."""
+    (folder / "seen-held").touch()
+
+
+def release_replacements(folder: Path) -> None:
+    (folder / "seen-held").unlink()
+
+
+def wait_until_dropped(folder: Path, worker: int) -> None:
+    eventually(lambda: f"worker-{worker}: the others continue without it until its replacement joins" in output(folder))
 
 
 def seen(folder: Path, worker: int) -> list[str]:

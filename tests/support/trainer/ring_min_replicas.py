@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.runs import manifest
+from tests.support.trainer.min_replicas import WAIT_WHILE_HELD
 
 WORKERS, SIZE = 3, 4
 SAMPLES = WORKERS * SIZE * 12
-# Who takes a lost worker's place comes LATE seconds later. After each step its mean gradient tells which samples it is of.
+# After each step, the gradient of `used` shows which samples the workers trained on.
 SCRIPT = f"""
 import os, time, torch, paceline
 from torch import nn
@@ -25,14 +26,14 @@ class Net(nn.Module):
     def forward(self, which, x):
         return self.layers(x).square().mean() + self.used[which].sum()
 torch.manual_seed(3)
-if os.environ.get("PACELINE_INCARNATION", "0") != "0": time.sleep(float(os.environ["LATE"]))
+{WAIT_WHILE_HELD}
 data = torch.utils.data.TensorDataset(torch.arange({SAMPLES}), torch.randn({SAMPLES}, 6))
 model = Net()
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9))
 schedule, steps = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.9), Steps()
 paceline.state(schedule=schedule, steps=steps)
 loader = paceline.shard(torch.utils.data.DataLoader(data, batch_size={SIZE}, shuffle=True))
-told, last = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), os.environ["SEEN"] + "-last"
+log, last = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), os.environ["SEEN"] + "-last"
 for epoch in range(1000):
     for which, x in loader:
         time.sleep(0.08)
@@ -42,7 +43,7 @@ for epoch in range(1000):
         optimizer.step()
         schedule.step()
         steps.made += 1
-        print(steps.made, epoch, *model.used.grad.nonzero().flatten().tolist(), file=told, flush=True)
+        print(steps.made, epoch, *model.used.grad.nonzero().flatten().tolist(), file=log, flush=True)
         paceline.report(loss=loss.item())
     if os.path.exists(last) and epoch >= int(open(last).read()): break
 """
@@ -54,7 +55,7 @@ def asked() -> dict[str, Any]:
     return document
 
 
-def soon_enough(folder: Path) -> None:
+def finish_soon(folder: Path) -> None:
     """End the script at an epoch that no worker has reached yet."""
     epochs = [line[1] for worker in range(WORKERS) for line in lines(folder, worker)]
     (folder / "last").write_text(str(max(epochs) + 3))
@@ -66,10 +67,10 @@ def lines(folder: Path, worker: int) -> list[list[int]]:
     return [[int(word) for word in line.split()] for line in file.read_text().splitlines()] if file.exists() else []
 
 
-def trained(folder: Path, tellers: Sequence[int]) -> dict[int, list[int]]:
+def trained(folder: Path, workers: Sequence[int]) -> dict[int, list[int]]:
     """Return each epoch's samples, and check that the workers' records of each step agree."""
     steps: dict[tuple[int, int], set[int]] = defaultdict(set)
-    for worker in tellers:
+    for worker in workers:
         for step, epoch, *items in lines(folder, worker):
             known = steps[step, epoch]
             assert known.issubset(items) or known.issuperset(items), (worker, step)
@@ -80,15 +81,13 @@ def trained(folder: Path, tellers: Sequence[int]) -> dict[int, list[int]]:
     return samples
 
 
-def each_sample_once(folder: Path, tellers: Sequence[int] = range(WORKERS)) -> None:
+def each_sample_once(folder: Path, workers: Sequence[int] = range(WORKERS)) -> None:
     """Check that each epoch used every sample once, according to these workers.
 
     Leave out a worker that replays steps: after resharding it may read other samples in them.
     """
-    by_epoch = trained(folder, tellers)
+    by_epoch = trained(folder, workers)
     assert sorted(by_epoch) == list(range(len(by_epoch)))
     for epoch, samples in by_epoch.items():
-        assert set(samples) == set(range(SAMPLES)), f"epoch {epoch}: none is lost"
-        assert len(samples) < SAMPLES + WORKERS, (
-            f"epoch {epoch}: none is there twice, but for filling up an uneven rest"
-        )
+        assert set(samples) == set(range(SAMPLES)), f"epoch {epoch} lost a sample"
+        assert len(samples) < SAMPLES + WORKERS, f"epoch {epoch} repeats more samples than padding needs"

@@ -106,7 +106,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dic
 def test_training_survives_repeated_kills(
     tmp_path: Path, undisturbed: Callable[[str], dict[str, Any]], mode: str, victims: tuple[str, ...]
 ) -> None:
-    seed = drawn_seed()
+    seed = chosen_seed()
     runner = started(tmp_path, training_manifest(mode), SCRIPT, EPOCHS=EPOCHS)
     try:
         count = kill_repeatedly(runner, tmp_path, victims, random.Random(seed))
@@ -132,15 +132,15 @@ def test_training_survives_repeated_kills(
 @pytest.mark.sweep
 def test_ring_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
     """One worker is spared, because losing all at once would cause a full restart."""
-    seed = drawn_seed()
+    seed = chosen_seed()
     rng, manifest = random.Random(seed), ring_min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
     victims = ("coordinator-0", *rng.sample(WORKERS, 2))
-    runner = started(tmp_path, manifest, ring_min_replicas.SCRIPT, LATE="0")
+    runner = started(tmp_path, manifest, ring_min_replicas.SCRIPT)
     try:
         count = kill_repeatedly(runner, tmp_path, victims, rng)
         print(f"PACELINE_SEED={seed}: {count} kills")
-        ring_min_replicas.soon_enough(tmp_path)
+        ring_min_replicas.finish_soon(tmp_path)
     finally:
         outcome = ended(runner, tmp_path, LIMIT)
     assert outcome.code == 0, outcome.output
@@ -155,10 +155,10 @@ def test_ring_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
 @pytest.mark.sweep
 def test_synchronous_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
-    seed, epochs = drawn_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
+    seed, epochs = chosen_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
     manifest = min_replicas.asked()
     manifest["spec"]["runPolicy"] = {"backoffLimit": 10_000}
-    runner = started(tmp_path, manifest, min_replicas.SCRIPT, LATE="1", EPOCHS=str(epochs))
+    runner = started(tmp_path, manifest, min_replicas.SCRIPT, EPOCHS=str(epochs))
     try:
         count = kill_repeatedly(runner, tmp_path, WORKERS, random.Random(seed))
         print(f"PACELINE_SEED={seed}: {count} kills")
@@ -169,10 +169,6 @@ def test_synchronous_with_min_replicas_survives_repeated_kills(tmp_path: Path) -
     assert count > 0
     assert all(restart["alone"] for restart in outcome.result["restarts"]), outcome.output
     min_replicas.every_sample_once(tmp_path, min_replicas.applied(tmp_path / "run"), epochs)
-
-
-def drawn_seed() -> int:
-    return chosen_seed()
 
 
 def each_gradient_once(outcome: Outcome) -> None:

@@ -20,8 +20,11 @@ from tests.support.trainer.min_replicas import (
     applied,
     asked,
     every_sample_once,
+    hold_replacements,
     output,
+    release_replacements,
     seen,
+    wait_until_dropped,
 )
 from tests.support.trainer.restarts import ended, process_of, started
 
@@ -34,15 +37,24 @@ def kill(folder: Path, runner: "subprocess.Popen[str]", worker: int, step: int) 
     os.kill(pid, signal.SIGKILL)
 
 
+def wait_for_steps(folder: Path, worker: int, count: int) -> None:
+    target = len(seen(folder, worker)) + count
+    eventually(lambda: len(seen(folder, worker)) >= target)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
 )
 def test_rounds_continue_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
-    epochs = 2 * EPOCHS  # more than are made until the last is replaced, also where a process begins slowly
-    runner = started(tmp_path, asked(), SCRIPT, LATE="1", EPOCHS=str(epochs))
+    epochs = 2 * EPOCHS  # Enough to outlast the replacements, even if they start slowly.
+    runner = started(tmp_path, asked(), SCRIPT, EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
+        hold_replacements(tmp_path)
         kill(tmp_path, runner, victim, 8 + 25 * number)
+        wait_until_dropped(tmp_path, victim)
+        wait_for_steps(tmp_path, (victim + 1) % WORKERS, 6)
+        release_replacements(tmp_path)
         eventually(lambda: "rejoined at step" in output(tmp_path).partition(f"worker-{victim}: the")[2])  # noqa: B023
     (tmp_path / "seen-enough").touch()
     outcome = ended(runner, tmp_path)
@@ -56,8 +68,6 @@ def test_rounds_continue_without_a_lost_worker(tmp_path: Path, victims: tuple[in
     assert in_each[0] == WORKERS
     assert in_each.count(WORKERS - 1) >= 5, "rounds without it"
     assert outcome.result["version"] == len(in_each)
-    for victim in victims:
-        assert f"worker-{victim}: the others continue without it until its replacement joins" in outcome.output
 
 
 GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
@@ -66,8 +76,11 @@ GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_lagging_replacement_catches_up_during_mean(tmp_path: Path) -> None:
-    runner = started(tmp_path, asked(), GATHERS, LATE="1")
+    runner = started(tmp_path, asked(), GATHERS)
+    hold_replacements(tmp_path)
     kill(tmp_path, runner, 1, 4)
+    eventually(lambda: len(seen(tmp_path, 0)) >= BATCHES)
+    release_replacements(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     counted = applied(tmp_path / "run")
@@ -80,12 +93,12 @@ def test_lagging_replacement_catches_up_during_mean(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
-    runner = started(tmp_path, asked(everySteps=5), SCRIPT, LATE="60")
+    runner = started(tmp_path, asked(everySteps=5), SCRIPT)
+    hold_replacements(tmp_path)
     try:
         kill(tmp_path, runner, 1, 8)
-        eventually(lambda: "the others continue without it until" in output(tmp_path))
-        counted = len(seen(tmp_path, 0))
-        eventually(lambda: len(seen(tmp_path, 0)) >= counted + 12)
+        wait_until_dropped(tmp_path, 1)
+        wait_for_steps(tmp_path, 0, 12)
     finally:
         runner.kill()  # as in a power cut: nothing is saved now
         runner.wait()
@@ -96,7 +109,7 @@ def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
     before = applied(tmp_path / "run", until=version)  # of later updates one shard may have made one more
     assert max(e.step for e in before if e.worker == 1) == reached
     again = [*command(tmp_path / "training.yaml", tmp_path / "again"), "--resume", str(tmp_path / "run")]
-    variables = environment() | {"SEEN": str(tmp_path / "seen"), "LATE": "0"}
+    variables = environment() | {"SEEN": str(tmp_path / "seen")}
     done = subprocess.run(again, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     every_sample_once(tmp_path, [*before, *applied(tmp_path / "again")])
@@ -119,7 +132,7 @@ def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
 def test_workers_wait_below_min_replicas(tmp_path: Path) -> None:
     def weights(folder: Path, kills: bool) -> Outcome:
         folder.mkdir()
-        runner = started(folder, asked(least=3), SCRIPT, LATE="1", EPOCHS="3")
+        runner = started(folder, asked(least=3), SCRIPT, EPOCHS="3")
         if kills:
             kill(folder, runner, 1, 8)
         outcome = ended(runner, folder)

@@ -7,31 +7,58 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, eventually
-from tests.support.trainer.min_replicas import output
+from tests.support.trainer.min_replicas import (
+    WAIT_WHILE_HELD,
+    hold_replacements,
+    output,
+    release_replacements,
+    wait_until_dropped,
+)
 from tests.support.trainer.restarts import ended, process_of, started
 from tests.support.trainer.ring_min_replicas import (
     SCRIPT,
     WORKERS,
     asked,
     each_sample_once,
+    finish_soon,
     lines,
-    soon_enough,
 )
 
 
-def run(folder: Path, *victims: int, script: str = SCRIPT, late: float = 1) -> Outcome:
+def run(folder: Path, *victims: int, script: str = SCRIPT, rejoins: bool = True) -> Outcome:
     """Kill the workers in turn, each after the previous one has rejoined or been dropped."""
-    runner = started(folder, asked(), script, LATE=str(late))
+    runner = started(folder, asked(), script)
     for number, victim in enumerate(victims, 1):
-        known = len(lines(folder, victim))
-        eventually(lambda: len(lines(folder, victim)) >= known + 6)  # noqa: B023
+        wait_for_steps(folder, victim, 6)
+        hold_replacements(folder)
         kill(runner.pid, f"worker-{victim}")
-        if late < 60:
+        wait_until_dropped(folder, victim)
+        if rejoins:
+            wait_for_steps(folder, (victim + 1) % WORKERS, 6)
+            release_replacements(folder)
             eventually(lambda: output(folder).count("rejoined at step") == number)  # noqa: B023
-        else:
-            eventually(lambda: "continue without it until" in output(folder))
-    soon_enough(folder)
+    finish_soon(folder)
     return ended(runner, folder)
+
+
+def assert_ring_waits(folder: Path, script: str) -> None:
+    """Kill a worker, and check that the others wait for its replacement instead of resharding."""
+    runner = started(folder, asked(), script)
+    wait_for_steps(folder, 1, 6)
+    hold_replacements(folder)
+    kill(runner.pid, "worker-1")
+    eventually(lambda: "the others wait for its replacement" in output(folder))
+    release_replacements(folder)
+    eventually(lambda: "worker-1 rejoined at step" in output(folder))
+    finish_soon(folder)
+    outcome = ended(runner, folder)
+    assert outcome.code == 0, outcome.output
+    assert "continue without it until" not in outcome.output
+
+
+def wait_for_steps(folder: Path, worker: int, count: int) -> None:
+    target = len(lines(folder, worker)) + count
+    eventually(lambda: len(lines(folder, worker)) >= target)
 
 
 def kill(runner: int, name: str) -> None:
@@ -64,11 +91,10 @@ for epoch in range(1000):"""
 
 @pytest.mark.slow
 @pytest.mark.sweep
-def test_resharding_loses_no_prefetched_batch(tmp_path: Path) -> None:
+def test_ring_waits_when_the_script_prefetches(tmp_path: Path) -> None:
     fetches = SCRIPT.replace("\nfor epoch in range(1000):", AHEAD).replace("in loader:", "in ahead(loader):")
     assert "ahead(loader)" in fetches
-    outcome = run(tmp_path, 1, script=fetches)
-    assert outcome.code == 0, outcome.output
+    assert_ring_waits(tmp_path, fetches)
     each_sample_once(tmp_path)
 
 
@@ -76,8 +102,11 @@ STEPPED = "        steps.made += 1\n"
 CUT_OFF = """
 import socket
 from paceline.transport import endpoint
-def cut_off(connect=endpoint.connect):
-    endpoint.connect = lambda *given: (time.sleep(13), connect(*given))[1]
+def connect_once_dropped(*args, connect=endpoint.connect):
+    while "continue without it until" not in open("output").read(): time.sleep(0.05)
+    return connect(*args)
+def cut_off():
+    endpoint.connect = connect_once_dropped
     for name in os.listdir("/proc/self/fd"):
         try: held = socket.socket(fileno=os.dup(int(name)))
         except OSError: continue
@@ -92,9 +121,9 @@ def cut_off(connect=endpoint.connect):
 def test_partitioned_worker_exits_and_is_replaced_alone(tmp_path: Path) -> None:
     first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
     cut = SCRIPT.replace(STEPPED, f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n")
-    runner = started(tmp_path, asked(), CUT_OFF + cut, LATE="0")
+    runner = started(tmp_path, asked(), CUT_OFF + cut)
     eventually(lambda: "rejoined at step" in output(tmp_path))
-    soon_enough(tmp_path)
+    finish_soon(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]
@@ -120,7 +149,7 @@ def test_ring_continues_without_a_lost_worker(tmp_path: Path, victims: tuple[int
 
 @pytest.mark.slow
 def test_late_replacement_is_no_longer_needed(tmp_path: Path) -> None:
-    outcome = run(tmp_path, 0, late=1000)
+    outcome = run(tmp_path, 0, rejoins=False)
     assert outcome.code == 0, outcome.output
     assert "worker-0 is no longer needed, because the other workers have finished training" in outcome.output
     each_sample_once(tmp_path)
@@ -150,13 +179,12 @@ setattr(kind, name, dies)
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
 @pytest.mark.sweep
 def test_ring_continues_after_death_during_rejoin(tmp_path: Path, what: str) -> None:
-    runner = started(tmp_path, asked(), DIES_DURING_REJOIN, LATE="0", WHILE=what)
+    runner = started(tmp_path, asked(), DIES_DURING_REJOIN, WHILE=what)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     eventually(lambda: (tmp_path / "seen-died").exists())
-    steps_before = len(lines(tmp_path, 0))
-    eventually(lambda: len(lines(tmp_path, 0)) > steps_before + 5)
-    soon_enough(tmp_path)
+    wait_for_steps(tmp_path, 0, 6)
+    finish_soon(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     each_sample_once(tmp_path, (0, 2))
@@ -181,7 +209,7 @@ if os.environ["PACELINE_INCARNATION"] != "0":
 @pytest.mark.sweep
 def test_joining_worker_gets_a_current_snapshot_from_a_replaced_coordinator(tmp_path):
     """Its own snapshot is from before the data was resharded, so a replay from there can end in another epoch."""
-    runner = started(tmp_path, asked(), PAUSES_BEFORE_SNAPSHOT + SCRIPT, LATE="0")
+    runner = started(tmp_path, asked(), PAUSES_BEFORE_SNAPSHOT + SCRIPT)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
     eventually(lambda: lines(tmp_path, 0)[-1][1] >= 3)
@@ -191,7 +219,7 @@ def test_joining_worker_gets_a_current_snapshot_from_a_replaced_coordinator(tmp_
     kill(runner.pid, "coordinator-0")
     (tmp_path / "seen-killed").touch()
     eventually(lambda: "rejoined at step" in output(tmp_path))
-    soon_enough(tmp_path)
+    finish_soon(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     restarts = [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]]
@@ -215,7 +243,11 @@ while os.environ["PACELINE_INCARNATION"] != "0" and not os.path.exists(os.enviro
     + """
 open(os.environ["SEEN"] + "-trained", "w").close()
 while not os.path.exists(came): time.sleep(0.05)
-time.sleep(1 + 2 * paceline.rank())  # one is still there when the other has ended
+# Worker 2 stays until worker 0 has exited.
+import psutil
+if paceline.rank() == 0: os.symlink(str(os.getpid()), "pid-0")
+while paceline.rank() == 2 and (not os.path.islink("pid-0") or psutil.pid_exists(int(os.readlink("pid-0")))):
+    time.sleep(0.05)
 """
 )
 
@@ -223,11 +255,11 @@ time.sleep(1 + 2 * paceline.rank())  # one is still there when the other has end
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_replacement_after_last_step_is_not_needed(tmp_path: Path) -> None:
-    runner = started(tmp_path, asked(), JOINS_AFTER_LAST_STEP, LATE="0")
+    runner = started(tmp_path, asked(), JOINS_AFTER_LAST_STEP)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
     kill(runner.pid, "worker-1")
-    eventually(lambda: "continue without it until" in output(tmp_path))
-    soon_enough(tmp_path)
+    wait_until_dropped(tmp_path, 1)
+    finish_soon(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert "worker-1 is no longer needed, because the other workers have finished training" in outcome.output
@@ -235,29 +267,23 @@ def test_replacement_after_last_step_is_not_needed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("late", "waits"),
-    [
-        (3, True),
-        pytest.param(3, False, marks=pytest.mark.sweep),
-        pytest.param(1000, True, marks=pytest.mark.sweep),
-        (1000, False),
-    ],
-)
+@pytest.mark.parametrize("rejoins", [True, False], ids=["rejoins", "never-joins"])
+@pytest.mark.parametrize("waits", [True, False], ids=["in-turn", "together"])
 @pytest.mark.sweep
-def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, late: int, waits: bool) -> None:
+def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, rejoins: bool, waits: bool) -> None:
     """A worker and the coordinator are lost, together or in turn, and the worker's replacement may never join."""
-    runner = started(tmp_path, asked(), SCRIPT, LATE=str(late))
+    runner = started(tmp_path, asked(), SCRIPT)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
+    hold_replacements(tmp_path)
     kill(runner.pid, "worker-1")
     if waits:
-        eventually(lambda: "continue without it until" in output(tmp_path))
+        wait_until_dropped(tmp_path, 1)
     kill(runner.pid, "coordinator-0")
-    steps_before = len(lines(tmp_path, 0))
-    eventually(lambda: len(lines(tmp_path, 0)) >= steps_before + 30)
-    if late < 60:
+    wait_for_steps(tmp_path, 0, 30)
+    if rejoins:
+        release_replacements(tmp_path)
         eventually(lambda: len(lines(tmp_path, 1)) >= 20)
-    soon_enough(tmp_path)
+    finish_soon(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert sorted((restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]) == [
@@ -267,7 +293,7 @@ def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, late: int, wa
     each_sample_once(tmp_path)
 
 
-# Two reductions in each step, and after each epoch data that no worker has read before, worker 0 neither.
+# Each step reduces twice, and each epoch ends with a loader that no worker has read before.
 EXTRA_REDUCTIONS_AND_LOADERS = SCRIPT.replace(
     "        loss.backward()\n", "        model(which, x).backward()\n        loss.backward()\n"
 ).replace(
@@ -311,24 +337,23 @@ def test_ring_shrinks_when_script_calls_mean(tmp_path: Path) -> None:
     each_sample_once(tmp_path)
 
 
-GENERATED = """
-import paceline, torch
+GENERATED = f"""
+import os, time, paceline, torch
+{WAIT_WHILE_HELD}
 model = torch.nn.Linear(4, 1)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
 for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])):
     optimizer.zero_grad()
     model(x / 900).square().mean().backward()
     optimizer.step()
-    print(int(x[0, 0]), 0, file=open(f"{__import__('os').environ['SEEN']}-{paceline.rank()}", "a"))
-    __import__("time").sleep(0.03)
+    print(int(x[0, 0]), 0, file=open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"))
+    time.sleep(0.03)
 """
 
 
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_ring_waits_when_data_cannot_be_reread(tmp_path: Path) -> None:
-    outcome = run(tmp_path, 1, script=GENERATED)
-    assert outcome.code == 0, outcome.output
-    assert "continue without it until" not in outcome.output
+    assert_ring_waits(tmp_path, GENERATED)
     batches = [items[0] for worker in range(WORKERS) for items in lines(tmp_path, worker)]
     assert set(batches) == set(range(900))
