@@ -135,7 +135,7 @@ class Run:
         self._runner.kill()
         self._runner.wait()
         restarts = json.loads((self.folder / "result.json").read_text())["restarts"]
-        alone = sum(it["alone"] for it in restarts)
+        alone = sum(restart["alone"] for restart in restarts)
         return {"alone": alone, "all": len(restarts) - alone}
 
 
@@ -195,7 +195,7 @@ def wait_until_all_train(run: Run | PeerRun) -> dict[str, Any]:
 def fault(workers: list[int], chance: random.Random, kinds: Sequence[str] = tuple(KINDS)) -> None:
     """Kill a worker, stop it for three seconds, or end its connections."""
     victim = chance.choice(workers)
-    (kind,) = chance.choices(kinds, [KINDS[it] for it in kinds])
+    (kind,) = chance.choices(kinds, [KINDS[name] for name in kinds])
     with contextlib.suppress(ProcessLookupError):
         if kind == "stop":
             os.kill(victim, signal.SIGSTOP)

@@ -54,7 +54,7 @@ if paceline.rank() == 0:  # who ends first answers no more
     address = json.loads(pathlib.Path(os.environ["PACELINE_OUTPUT"], "endpoints.json").read_text())["metrics"]["worker-0"]
     page = urllib.request.urlopen(address).read().decode()
     sent = [float(line.split()[-1]) for line in page.splitlines() if "gradient_bytes_total" in line and 'sent"' in line]
-    first = sum(it.nbytes for it in model.parameters())  # which worker 0 gives the servers, once
+    first = sum(parameter.nbytes for parameter in model.parameters())  # Worker 0 sends these once.
     print(json.dumps(dict(loss=found, sent=sum(sent), changes=sum(sent) - first)))
 """
 SLEEPY = """
@@ -85,16 +85,16 @@ def loss_rows() -> Iterator[str]:
     yield "|---|---|---|---|---|"
     cases: list[tuple[str, dict[str, Any] | None, int]] = [("Synchronous", None, 2)]
     cases += [(f"LocalSteps, {steps} steps", {"steps": steps}, 2) for steps in ROUNDS]
-    cases += [(f"LocalSteps, 50 steps, {it}", {"steps": 50, "encoding": it}, 2) for it in ENCODINGS]
+    cases += [(f"LocalSteps, 50 steps, {encoding}", {"steps": 50, "encoding": encoding}, 2) for encoding in ENCODINGS]
     papers = {"learningRate": 0.7, "momentum": 0.9}
     cases += [("LocalSteps, 50 steps, outer momentum 0.9", {"steps": 50, "outer": papers}, 2)]
     cases += [("one worker alone, with half of the samples", None, 1)]
     taken = [[_read(seed, settings, workers) for _, settings, workers in cases] for seed in range(REPEATS)]
     for index, (name, _, _) in enumerate(cases):
-        loss = statistics.median(it[index]["loss"] for it in taken)
-        above = statistics.median(it[index]["loss"] / it[0]["loss"] - 1 for it in taken)
-        less = (statistics.median(it[0][key] / it[index][key] for it in taken) for key in ("sent", "changes"))
-        yield f"| {name} | {loss:.3f} | {above:+.1%} | {' | '.join(f'1/{it:.0f}' if it > 2 else '1' for it in less)} |"
+        loss = statistics.median(trial[index]["loss"] for trial in taken)
+        above = statistics.median(trial[index]["loss"] / trial[0]["loss"] - 1 for trial in taken)
+        less = (statistics.median(trial[0][key] / trial[index][key] for trial in taken) for key in ("sent", "changes"))
+        yield f"| {name} | {loss:.3f} | {above:+.1%} | {' | '.join(f'1/{n:.0f}' if n > 2 else '1' for n in less)} |"
 
 
 def slow_rows() -> Iterator[str]:
@@ -108,9 +108,9 @@ def slow_rows() -> Iterator[str]:
     }
     taken = [[_sleep(*case) for case in cases.values()] for _ in range(REPEATS)]
     for index, name in enumerate(cases):
-        seconds = statistics.median(_step_seconds(it[index]) for it in taken)
-        ratio = statistics.median(_step_seconds(it[index]) / _step_seconds(it[0]) for it in taken)
-        who, again = "; ".join(sorted({named(it[index]) for it in taken})), replayed(taken[0][index])
+        seconds = statistics.median(_step_seconds(trial[index]) for trial in taken)
+        ratio = statistics.median(_step_seconds(trial[index]) / _step_seconds(trial[0]) for trial in taken)
+        who, again = "; ".join(sorted({named(trial[index]) for trial in taken})), replayed(taken[0][index])
         yield f"| {name} | {seconds * 1e3:.1f} ms | {ratio:.3f} | {who} | {again} |"
 
 
@@ -126,8 +126,8 @@ def unequal_rows() -> Iterator[str]:
         for seed in range(REPEATS)
     ]
     for index, name in enumerate(("all", "one")):
-        loss = statistics.median(it[index] for it in taken)
-        yield f"| a quorum of {name} | {loss:.3f} | {statistics.median(it[index] / it[0] for it in taken):.3f} |"
+        loss = statistics.median(trial[index] for trial in taken)
+        yield f"| a quorum of {name} | {loss:.3f} | {statistics.median(trial[index] / trial[0] for trial in taken):.3f} |"
 
 
 def _read(

@@ -70,7 +70,7 @@ class Cluster:
     async def runs(self, pods: int) -> None:
         """Until so many pods run."""
         async with asyncio.timeout(LIMIT_SECONDS):
-            while sum("podIP" in it["status"] for it in self.kubelet.pods.values()) < pods:
+            while sum("podIP" in pod["status"] for pod in self.kubelet.pods.values()) < pods:
                 await asyncio.sleep(0.5)
         await asyncio.sleep(SETTLE_SECONDS)
 
@@ -88,7 +88,7 @@ class Cluster:
 
     async def replaced(self, pods: Iterable[Object], lose: Callable[[Object], Awaitable[None]]) -> float:
         """Lose these pods at once; gives the seconds until the last of the new ones is there."""
-        names, begun = [it["metadata"]["name"] for it in pods], time.perf_counter()
+        names, begun = [pod["metadata"]["name"] for pod in pods], time.perf_counter()
         await asyncio.gather(*map(lose, pods))
         await self.wait(lambda: all(self.made[name] > begun for name in names))
         return max(self.made[name] for name in names) - begun
@@ -99,7 +99,7 @@ class Cluster:
 
         async def note(pods: Iterable[Object]) -> None:
             async with self.changed:
-                for metadata in (it["metadata"] for it in pods if it["metadata"]["uid"] not in seen):
+                for metadata in (pod["metadata"] for pod in pods if pod["metadata"]["uid"] not in seen):
                     seen.add(metadata["uid"])
                     self.made[metadata["name"]] = time.perf_counter()
                 self.changed.notify_all()
@@ -143,7 +143,7 @@ async def cluster(foreign: int = 0) -> AsyncIterator[Cluster]:
     """With so many pods that have nothing to do with Paceline, which no node runs."""
     with tempfile.TemporaryDirectory() as name, ControlPlane(Path(name)) as plane:
         folder = Path(name)
-        async with plane.admin() as admin, nodes(plane, folder) as it:
+        async with plane.admin() as admin, nodes(plane, folder) as simulated:
             await admin.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
             plane.write_kubeconfig(folder / "operator.kubeconfig")
             operator = OperatorProcess(
@@ -152,7 +152,7 @@ async def cluster(foreign: int = 0) -> AsyncIterator[Cluster]:
                 RESYNC_SECONDS=str(RESYNC_SECONDS),
                 POLL_SECONDS="5",
             )
-            found = Cluster(admin, it.kubelet, operator)
+            found = Cluster(admin, simulated.kubelet, operator)
             following = asyncio.create_task(found.follow())
             if foreign:
                 await _create_foreign(admin, foreign)
@@ -195,35 +195,35 @@ def rows() -> Iterator[str]:
 async def repaired() -> list[str]:
     """Rows about 1,000 workers, and 32."""
     out = []
-    async with cluster() as it:
-        await it.create("large", 1000)
-        await it.create("small", 32)
-        await it.runs(1034)
+    async with cluster() as testbed:
+        await testbed.create("large", 1000)
+        await testbed.create("small", 32)
+        await testbed.runs(1034)
 
         def of(name: str, first: int, after: int) -> list[Object]:
-            return [it.kubelet.pods[NAMESPACE, f"{name}-worker-{n}"] for n in range(first, after)]
+            return [testbed.kubelet.pods[NAMESPACE, f"{name}-worker-{n}"] for n in range(first, after)]
 
         async def fail(pod: Object) -> None:
-            await it.kubelet.end(pod, 1)
+            await testbed.kubelet.end(pod, 1)
 
         async def delete(pod: Object) -> None:
-            await it.admin.delete(path(pod))
+            await testbed.admin.delete(path(pod))
 
         single = []
         for pod in of("large", 500, 500 + LOST_ONE_BY_ONE):
-            single.append(await it.replaced([pod], fail))
+            single.append(await testbed.replaced([pod], fail))
             await asyncio.sleep(PAUSE_SECONDS)
         p50, p99 = statistics.median(single), statistics.quantiles(single, n=100, method="inclusive")[-1]
         out.append(
             f"| one of 1,000 workers fails, {len(single)} times | p50 {p50:.2f} s, p99 {p99:.2f} s | 0.3 s, 1 s |"
         )
-        deleted = await it.replaced(of("small", 0, 30), delete)
+        deleted = await testbed.replaced(of("small", 0, 30), delete)
         out.append(f"| 30 of 32 are deleted | {deleted:.2f} s | 1 s |")
         await asyncio.sleep(SETTLE_SECONDS)
-        before, cpu = await it.status_writes(), it.cpu_seconds()
-        failed = await it.replaced(of("large", 0, 300), fail)
-        spent = ", ".join(f"{who} {seconds - cpu[who]:.1f} s" for who, seconds in it.cpu_seconds().items())
-        writes = await it.status_writes() - before
+        before, cpu = await testbed.status_writes(), testbed.cpu_seconds()
+        failed = await testbed.replaced(of("large", 0, 300), fail)
+        spent = ", ".join(f"{who} {seconds - cpu[who]:.1f} s" for who, seconds in testbed.cpu_seconds().items())
+        writes = await testbed.status_writes() - before
         out.append(
             f"| 300 of 1,000 fail | {failed:.2f} s, {writes:.0f} writes of the status (CPU: {spent}) | 3 s, 3 writes |"
         )
@@ -232,36 +232,38 @@ async def repaired() -> list[str]:
 
 async def one_of_ten_thousand() -> str:
     """A row."""
-    async with cluster() as it:
-        await it.create("huge", 10_000)
-        await it.runs(10_001)
-        status = (await it.admin.call("GET", f"{TRAININGS.format(NAMESPACE)}/huge"))["status"]
+    async with cluster() as testbed:
+        await testbed.create("huge", 10_000)
+        await testbed.runs(10_001)
+        status = (await testbed.admin.call("GET", f"{TRAININGS.format(NAMESPACE)}/huge"))["status"]
         size = len(json.dumps(status)) / 1000
-        return f"| one training of 10,000 workers | {it.mib():.0f} MiB | {it.longest_stop()} | {size:.1f} kB | |"
+        return (
+            f"| one training of 10,000 workers | {testbed.mib():.0f} MiB | {testbed.longest_stop()} | {size:.1f} kB | |"
+        )
 
 
 async def a_thousand_trainings() -> str:
     """A row."""
-    async with cluster() as it:
+    async with cluster() as testbed:
         for number in range(1000):
-            await it.create(f"it-{number}", 3)
-        await it.runs(4000)
-        await it.all_train()
-        await it.scrape()
-        running = await it.requests_a_second()
-        for pod in list(it.kubelet.pods.values()):
-            await it.kubelet.end(pod)
+            await testbed.create(f"job-{number}", 3)
+        await testbed.runs(4000)
+        await testbed.all_train()
+        await testbed.scrape()
+        running = await testbed.requests_a_second()
+        for pod in list(testbed.kubelet.pods.values()):
+            await testbed.kubelet.end(pod)
         async with asyncio.timeout(LIMIT_SECONDS):
-            while len(it.kubelet.pods) > 3000:  # the servers' are taken away
+            while len(testbed.kubelet.pods) > 3000:  # the servers' are taken away
                 await asyncio.sleep(0.5)
         await asyncio.sleep(SETTLE_SECONDS)
-        finished, told = await it.requests_a_second(), f"{it.mib():.0f} MiB | {it.longest_stop()}"
+        finished, told = await testbed.requests_a_second(), f"{testbed.mib():.0f} MiB | {testbed.longest_stop()}"
         return f"| 1,000 trainings of 4 pods | {told} | | {running:.2f}; finished: {finished:.2f} |"
 
 
 async def among_foreign_pods() -> str:
     """A row."""
-    async with cluster(FOREIGN_PODS) as it:
-        await it.create("alone", 3)
-        await it.runs(4)
-        return f"| one of 4 pods among {FOREIGN_PODS:,} of others | {it.mib():.0f} MiB | {it.longest_stop()} | | |"
+    async with cluster(FOREIGN_PODS) as testbed:
+        await testbed.create("alone", 3)
+        await testbed.runs(4)
+        return f"| one of 4 pods among {FOREIGN_PODS:,} of others | {testbed.mib():.0f} MiB | {testbed.longest_stop()} | | |"

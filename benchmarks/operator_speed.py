@@ -87,7 +87,7 @@ async def at_work(controller: Controller) -> AsyncIterator[tuple[Admin, Sequence
             try:
                 await made(controller, admin, {"before": 2})
             except TimeoutError as error:
-                logs = [it.read_text(errors="replace")[-2000:] for it in Path(folder).glob("*.log")]
+                logs = [file.read_text(errors="replace")[-2000:] for file in Path(folder).glob("*.log")]
                 raise RuntimeError(f"{controller.name} makes no pods:\n" + "\n\n".join(logs)) from error
             await asyncio.sleep(SETTLE_SECONDS)
             yield admin, processes
@@ -145,7 +145,9 @@ async def all_writes(admin: Admin) -> float:
 
 def server_seconds() -> float:
     """The processor time that the API server and etcd have taken, of which this process has started one each."""
-    return sum(cpu_seconds(it.pid) for it in psutil.Process().children() if it.name() in ("kube-apiserver", "etcd"))
+    return sum(
+        cpu_seconds(child.pid) for child in psutil.Process().children() if child.name() in ("kube-apiserver", "etcd")
+    )
 
 
 def cpu_seconds(process: int) -> float:

@@ -110,7 +110,9 @@ class PeerRun:
 
     def workers(self) -> list[int]:
         """Their process ids."""
-        return [pid for pid, known in self._processes().items() if any(it.startswith(self._marker) for it in known)]
+        return [
+            pid for pid, known in self._processes().items() if any(entry.startswith(self._marker) for entry in known)
+        ]
 
     def told(self) -> dict[str, Any]:
         """Gradients that counted until now, and the last loss; {} before the first step."""
@@ -133,7 +135,11 @@ class PeerRun:
 
     def _processes(self) -> dict[int, set[bytes]]:
         """All of this training's, also in sessions of their own, and their environments."""
-        each = {int(it.name): environment_of(int(it.name)) for it in Path("/proc").iterdir() if it.name.isdecimal()}
+        each = {
+            int(entry.name): environment_of(int(entry.name))
+            for entry in Path("/proc").iterdir()
+            if entry.name.isdecimal()
+        }
         return {pid: known for pid, known in each.items() if f"BENCHMARK={self._folder.name}".encode() in known}
 
 

@@ -1,10 +1,10 @@
-"""Recovery: how long the others are held up when one of four workers is killed, until their next step has ended.
+"""Measure how long the other workers are delayed when one of four is killed.
 
-Of each kill the longest that any of the others was held up: its longest step about then, less its median step. Another
-process comes in the lost one's place after some seconds, and what letting it in costs is beside it.
+A worker's delay is its longest step around the kill, minus its median step, and each kill counts the longest delay. A
+replacement joins some seconds later, and that delay is shown separately.
 
-Where the only server of a large model is killed all processes begin again, from the newest checkpoint: how long it takes until
-the next step has ended, beside what the same processes took when the training began, and how long the server reads the checkpoint.
+If the only server of a large model is killed, all processes restart from the newest checkpoint. The table compares the time
+until the next step has ended with that of the first start, and shows how long the server reads the checkpoint.
 """
 
 import csv
@@ -66,7 +66,7 @@ def rows() -> Iterator[str]:
     yield "|---|---|---|---|---|---|"
     for mode in ("AllReduce", "Synchronous", "Asynchronous"):
         step, lost, joined = measure(mode)
-        cells = [f"{statistics.median(it):.3f} s | {max(it):.3f} s" for it in (lost, joined)]
+        cells = [f"{statistics.median(seconds):.3f} s | {max(seconds):.3f} s" for seconds in (lost, joined)]
         yield f"| {mode} | {step * 1000:.0f} ms | {' | '.join(cells)} |"
     yield ""
     yield from server_rows()
@@ -124,7 +124,7 @@ def _wait_for(run: Run, found: Callable[[dict[str, Any]], int | None]) -> int:
         if status and not status["missing"] and (it := found(status)):
             return it
         time.sleep(0.2)
-    raise RuntimeError("the training does not go on")
+    raise RuntimeError("the training makes no progress")
 
 
 def _first_end(run: Run, since: float) -> float:

@@ -62,6 +62,6 @@ def rows() -> Iterator[str]:
 def _once(seconds: float, width: int) -> tuple[float, float, float, float]:
     script = SCRIPT.format(seconds=seconds, width=width, steps=STEPS[seconds])
     without, with_copies = (
-        train(script, 2, servers=2, checkpoint={"everySteps": 1_000_000}, replication=it)[0] for it in (0, 1)
+        train(script, 2, servers=2, checkpoint={"everySteps": 1_000_000}, replication=copies)[0] for copies in (0, 1)
     )
     return without["seconds"], with_copies["seconds"], with_copies["copied"], with_copies["parameters"]

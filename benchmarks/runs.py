@@ -43,7 +43,7 @@ def train(
 
 
 def begin(script: str, workers: int) -> tuple["subprocess.Popen[str]", Path]:
-    """A run over TLS that goes on until it is terminated, and the script's folder."""
+    """A run over TLS that continues until it is terminated, and the script's folder."""
     folder = _prepare(script, workers, 1, "Synchronous", tls=True)
     running = subprocess.Popen(_command(folder), env=environment(), stdout=subprocess.DEVNULL, text=True)
     return running, folder
@@ -133,7 +133,9 @@ def processes(script: str, count: int) -> dict[str, Any]:
 
 def named(run: Path) -> str:
     """The workers that a run's result calls slow, each with the cause."""
-    slow = [f"worker-{it['worker']} ({it['cause']})" for it in _result(run)["workers"] if it["verdicts"]]
+    slow = [
+        f"worker-{worker['worker']} ({worker['cause']})" for worker in _result(run)["workers"] if worker["verdicts"]
+    ]
     return ", ".join(slow) or "nobody"
 
 
@@ -141,7 +143,7 @@ def replayed(run: Path) -> str:
     """Replay a run; gives whether that came to its weights."""
     command = _command(run.parent, "--replay", str(run), into="replay")
     subprocess.run(command, env=environment(), check=True, stdout=subprocess.PIPE, timeout=600)
-    first, second = (_result(it)["weights_sha256"] for it in (run, run.with_name("replay")))
+    first, second = (_result(folder)["weights_sha256"] for folder in (run, run.with_name("replay")))
     return "bit for bit" if first and first == second else "other weights"
 
 

@@ -89,7 +89,7 @@ def rows() -> Iterator[str]:
     yield "|---|---|---|---|"
     for strategy in ("AllReduce", "Synchronous"):
         found = [train(LARGE, 1, strategy=strategy, checkpoint={"everySteps": 9})[0] for _ in range(REPEATS)]
-        stop, copy = (statistics.median(it[key] for it in found) for key in ("stop", "copy"))
+        stop, copy = (statistics.median(trial[key] for trial in found) for key in ("stop", "copy"))
         yield f"| {strategy} | {stop:.2f} s | {copy:.2f} s | {statistics.median(i['stop'] / i['copy'] for i in found):.2f} |"
 
 

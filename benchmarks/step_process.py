@@ -45,10 +45,10 @@ def _ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, settings: Set
 def _torchft(model: torch.nn.Module, optimizer: torch.optim.Optimizer, settings: Settings) -> Step:
     import torchft
 
-    patience = timedelta(seconds=120)
+    timeout = timedelta(seconds=120)
     store = settings["store"] = dist.TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
-        pg=torchft.ProcessGroupGloo(timeout=patience),
+        pg=torchft.ProcessGroupGloo(timeout=timeout),
         load_state_dict=None,
         state_dict=None,
         init_sync=False,
@@ -60,7 +60,7 @@ def _torchft(model: torch.nn.Module, optimizer: torch.optim.Optimizer, settings:
         lighthouse_addr=f"http://{settings['server']}",
         replica_id=f"replica_{settings['rank']}",
         hostname="localhost",
-        timeout=patience,
+        timeout=timeout,
     )
     return _plain(torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, optimizer))
 

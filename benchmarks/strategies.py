@@ -65,7 +65,8 @@ def rows() -> Iterator[str]:
     ]
     for strategy in STRATEGIES:
         ratios = [
-            statistics.median(it["Synchronous", case] / it[strategy, case] for it in taken) for case in CASES.values()
+            statistics.median(trial["Synchronous", case] / trial[strategy, case] for trial in taken)
+            for case in CASES.values()
         ]
         yield f"| {strategy} | {' | '.join(f'{ratio:.1f}' for ratio in ratios)} |"
 

@@ -199,14 +199,14 @@ class Trainings:
         selector = f"paceline.dev/training={name}" + (f",paceline.dev/role={what}" if what else "")
         return API.get(f"/api/v1/namespaces/{self.namespace}/pods?labelSelector={selector}")["items"]
 
-    def told(self, pod: str) -> dict[str, Any]:
+    def live_status(self, pod: str) -> dict[str, Any]:
         """Return the /status of server 0 or the coordinator in this pod."""
         ask = "import urllib.request as u; print(u.urlopen('http://localhost:9090/status').read().decode())"
         return json.loads(self.kubectl("exec", pod, "--", "python", "-c", ask))
 
     def updates(self, pod: str) -> int:
-        """As this pod of server 0 or the coordinator tells it."""
-        return int(self.told(pod)["version"])
+        """Return the number of updates that this pod reports."""
+        return int(self.live_status(pod)["version"])
 
     def wait(self, name: str, limit: int = 2 * WAIT_SECONDS) -> dict[str, Any]:
         """Until it has finished, as a user waits."""

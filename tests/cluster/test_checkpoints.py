@@ -153,7 +153,7 @@ def phases(trainings: Trainings, role: str) -> set[str]:
 LINGERS = """
 import atexit, os, time
 if os.environ["PACELINE_ORDINAL"] == "1":
-    atexit.register(time.sleep, 600)  # after Paceline has told the end
+    atexit.register(time.sleep, 600)  # after Paceline has reported the end
 """
 
 

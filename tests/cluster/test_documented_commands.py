@@ -31,8 +31,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_grou
 RUNBOOKS = sorted((ROOT / "docs/runbooks").glob("Paceline*.md"))
 NAME = "digits-checkpoint"
 OTHERS = "registry.example.com/team"
-# As a user's shell: of the test's namespace; it goes on when a search finds nothing; what is begun in the background is
-# waited for, and ended. Of two ways to install or to begin the same the second takes the first's place.
+# A user's shell in the test's namespace. It continues when a search finds nothing, and awaits and ends background commands.
+# If a page shows two ways to install or start the same thing, the second replaces the first.
 SHELL = """
 set -meuo pipefail
 trap 'for job in $(jobs -p); do kill -- -$job; done' EXIT

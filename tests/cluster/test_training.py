@@ -157,7 +157,7 @@ def test_local_steps_survive_random_pod_deletions(trainings: Trainings) -> None:
     wait_for(lambda: trainings.status("storm").get("step", 0) > 20, "the first updates")
     until, deleted, longest, away = time.monotonic() + STORM_SECONDS, 0, 0.0, dict[int, int]()
     while time.monotonic() < until or deleted < 2:
-        response, at = trainings.told("storm-ps-0"), time.monotonic()
+        response, at = trainings.live_status("storm-ps-0"), time.monotonic()
         steps, before = {entry["worker"]: entry["step"] for entry in response["workers"]}, response["version"]
         away = {w: left for w, left in away.items() if not 0 < steps[w] < left}  # else another trains in its place
         if len(away) < 2:

@@ -54,8 +54,8 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
     except Left:
         pass
     except BaseException as problem:
-        told = training._explain(problem) if training else problem
-        error = f"{type(told).__name__}: {told}"
+        explained = training._explain(problem) if training else problem
+        error = f"{type(explained).__name__}: {explained}"
         traceback.print_exc()
     if error is None:
         _save(names, Path(task["weights"]))  # Before the worker leaves, because tables are read from the servers.

@@ -124,7 +124,7 @@ class StaleLists:
 
 
 def drop_events(chosen: Chosen) -> EventFault:
-    """The operator is not told of some events."""
+    """The operator misses some events."""
     numbers = itertools.count(1)
 
     async def fault(_: Call, event: Object) -> Object | None:

@@ -89,7 +89,7 @@ class Answer:
 
 Ask = Callable[[], Awaitable[Answer]]
 Fault = Callable[[Call, Ask], Awaitable[Answer]]
-EventFault = Callable[[Call, Object], Awaitable[Object | None]]  # None: the operator is not told
+EventFault = Callable[[Call, Object], Awaitable[Object | None]]  # None drops the event.
 
 
 class Proxy:

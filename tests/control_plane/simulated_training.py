@@ -30,7 +30,7 @@ def launch(pod: Object) -> Launch:
 @lru_cache(20_000)  # each look at a page asks it of all pods of the training
 def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
     parsed = Launch.from_environment(dict(variables))
-    assert parsed is not None, "every pod of a training is told what it is"
+    assert parsed is not None, "every pod of a training gets its settings"
     return parsed
 
 

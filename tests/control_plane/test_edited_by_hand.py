@@ -66,7 +66,7 @@ async def without_secret(training: Life) -> None:
 async def without_owner(training: Life) -> None:
     """Remove a pod's owner, wait for NameTaken, then delete the pod as a user would."""
     await marked("worker-1", ownerReferences=None)(training)
-    await training.until(lambda status: status["reason"] == "NameTaken", "the user to be told")
+    await training.until(lambda status: status["reason"] == "NameTaken", "the reason NameTaken")
     await training.admin.delete(path(training.pod("worker-1")))
 
 

@@ -250,7 +250,7 @@ def test_lagging_worker_steps_alone_while_others_gather() -> None:
         assert actions == ()
     state.advance(Gathers(0, 0, 2))
     state.advance(Gathered(1))
-    assert state.roster.calls == {0: 2}, "the end of an earlier call, told late, ends no later one"
+    assert state.roster.calls == {0: 2}, "the end of an earlier call, reported late, ends no later one"
 
 
 def test_departure_completes_the_round() -> None:

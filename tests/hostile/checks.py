@@ -24,8 +24,8 @@ import re, sys
 from pathlib import Path
 from paceline.cli import main
 code = main()
-told = re.search(r"VmHWM:\\s+(\\d+) kB", Path("/proc/self/status").read_text())[1]  # of this program, not of what began it
-Path("used").write_text(f"{told} {int('torch' in sys.modules)}")
+peak = re.search(r"VmHWM:\\s+(\\d+) kB", Path("/proc/self/status").read_text())[1]  # This excludes the parent process.
+Path("used").write_text(f"{peak} {int('torch' in sys.modules)}")
 sys.exit(code)
 """
 

@@ -107,7 +107,7 @@ class Scene:
         assert self.secret["data"].keys() == before.keys(), "and no key of an authority"
         return len(self.authorities), signers.pop() if len(signers) == 1 else -1
 
-    def told(self) -> list[str]:
+    def event_reasons(self) -> list[str]:
         return [reason for _, reason, _ in self.api.events if "Certificates" in reason]
 
 
@@ -136,7 +136,7 @@ def test_certificates_rotate_over_300_days() -> None:
         ]
         assert scene.authorities[0].not_valid_after_utc.timestamp() > scene.began + 300 * DAY
         assert len(scene.secret["metadata"]["ownerReferences"]) == 1
-        assert set(scene.told()) == {"CertificatesRenewed"}
+        assert set(scene.event_reasons()) == {"CertificatesRenewed"}
 
     run(test)
 
@@ -185,7 +185,7 @@ def test_rotation_leaves_unowned_secret_unchanged() -> None:
         before = dict(scene.secret["data"])
         await scene.at(61)
         assert scene.secret["data"] == before
-        assert scene.told() == ["CertificatesNotRenewed"]
+        assert scene.event_reasons() == ["CertificatesNotRenewed"]
 
     run(test)
 
@@ -212,7 +212,7 @@ def test_certificates_are_renewed_after_long_suspension(
         assert written == ["secrets", "pods", "pods", "pods"]
         assert scene.authorities[-1].not_valid_after_utc.timestamp() > time.time()
         assert scene.signer("worker-0") == len(scene.authorities) - 1
-        assert scene.told() == ["CertificatesRenewed"]
+        assert scene.event_reasons() == ["CertificatesRenewed"]
 
     run(test)
 
@@ -225,7 +225,7 @@ def test_failure_to_recreate_deleted_secret_emits_event() -> None:
         api.others["secrets"].clear()
         api.refusals["secrets"] = (403, "Forbidden", "exceeded quota: secrets")
         await scene.rotation.update(scene.training, scene.subject, scene.began + 61 * DAY)
-        assert scene.told() == ["CertificatesNotRenewed"]
+        assert scene.event_reasons() == ["CertificatesNotRenewed"]
 
     run(test)
 

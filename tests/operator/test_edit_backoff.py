@@ -189,7 +189,7 @@ def test_timed_out_status_write_does_not_count_as_an_edit() -> None:
                 with pytest.raises(TimeoutError):
                     await operator.reconcile(1)
             api.change("runPolicy.backoffLimit", 5)
-            await operator.reconciler.reconcile(KEY)  # no watch has told of it, so another status is sent in vain
+            await operator.reconciler.reconcile(KEY)  # no watch has reported it, so another status is sent in vain
             await operator.reconcile()
         assert "EditedAgain" not in [reason for _, reason, _ in api.events]
 

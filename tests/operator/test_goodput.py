@@ -101,7 +101,7 @@ HISTORIES: dict[str, tuple[tuple[Observation, ...], dict[str, float]]] = {
         (*FIRST, (14, RESTART, None), (45, TRAINING, spent(40, 45, productive=2, straggler=2))),
         {"pending": 4, "startup": 6, "productive": 3, "restart": 29, "rework": 2, "straggler": 1},
     ),
-    "what was told before the failure was noticed counts": (
+    "what was reported before the failure was noticed counts": (
         (*FIRST, (18, RESTART, spent(40, 16, productive=6))),
         {"pending": 4, "startup": 6, "productive": 6, "restart": 2},
     ),

@@ -85,7 +85,7 @@ DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeco
         ),
         (pod(phase="Running", initContainerStatuses=FETCH), "end", None),
         (pod(phase="Running", containerStatuses=[*ended(exitCode=0), PROXY]), "phase", "Succeeded"),
-        # why is told with the phase: its node may have ended it
+        # The reason arrives with the phase, because the node may have ended the pod.
         (pod(phase="Running", containerStatuses=ended(exitCode=0)), "phase", "Running"),
         (pod(phase="Running", containerStatuses=[*ended(exitCode=0), PROXY]), "lingers", True),
         # all have ended, and the kubelet is about to say so of the pod

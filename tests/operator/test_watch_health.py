@@ -85,15 +85,15 @@ def test_relisting_known_objects_counts_as_a_watch_restart(events: str, restarts
 
 def test_objects_deleted_without_an_event_are_forgotten() -> None:
     watch, clock, _ = a_watch()
-    watch.seen("told", "1")
+    watch.seen("announced", "1")
     for _ in range(2):
-        watch.listed({"told": "1", "untold": "2"})
+        watch.listed({"announced": "1", "unannounced": "2"})
         clock.now += 60
     assert watch.problem is not None
     watch.listed({})
     watch.listed({})
     assert watch.problem is None
-    assert "told" not in repr(vars(watch))
+    assert "announced" not in repr(vars(watch))
 
 
 def test_object_newer_than_the_list_is_not_forgotten() -> None:

@@ -65,7 +65,7 @@ class Common:
         try:
             self.server.run()
         except PacelineError:
-            pass  # each worker is told, and the test looks there
+            pass  # Each worker gets the error, and the test checks it there.
 
     def _launch(self, role: Role, ordinal: int, address: str = "127.0.0.1:1", **more: Any) -> Launch:
         if self.kind == "AllReduce":

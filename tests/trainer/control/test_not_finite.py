@@ -272,7 +272,7 @@ def test_fail_policy_names_the_earliest_nonfinite_value() -> None:
     record.check(range(4))
     record.record_loss(3, reported_step(step=9, version=30, loss=-math.inf))
     for worker in (0, 1, 2):
-        record.check(range(4))  # another may have told of none yet, and have an earlier one
+        record.check(range(4))  # Another worker may still report an earlier one.
         record.record_loss(worker, reported_step(step=9, version=29 if worker == 1 else 31, loss=math.nan))
     with pytest.raises(NotFinite, match="worker-1: loss is nan at step 9"):
         record.check(range(4))

@@ -92,7 +92,7 @@ def test_old_connection_does_not_affect_replacement(now: list[float]) -> None:
     [
         ([1], True, 0, GRACE_SECONDS),
         ([1], False, 0, GRACE_SECONDS),
-        ([1], True, 3, GRACE_SECONDS),  # steps that were made before are told late
+        ([1], True, 3, GRACE_SECONDS),  # Earlier steps are reported late.
         ([1], True, 100, 100 + GRACE_SECONDS),  # the coordinator alone is cut off from it
         (range(WORKERS), True, 0, CUT_OFF_SECONDS),  # and from all
         (range(WORKERS), False, 0, GRACE_SECONDS),  # they have ended

@@ -45,12 +45,12 @@ def test_entrypoint_returns_the_scripts_exit_code(command: list[str], code: int)
 
 @pytest.mark.real_start
 def test_signals_are_forwarded() -> None:
-    script = "trap 'echo told; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
+    script = "trap 'echo terminating; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
     process = start("sh", "-c", script)
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"
     process.send_signal(signal.SIGTERM)
-    assert process.communicate(timeout=30)[0] == "told\n"
+    assert process.communicate(timeout=30)[0] == "terminating\n"
     assert process.returncode == 3
 
 

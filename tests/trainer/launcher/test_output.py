@@ -51,13 +51,13 @@ def test_ctrl_c_ends_the_wait_for_a_blocked_reader() -> None:
         "import signal, sys\n"
         "from paceline.launcher.local.background_output import in_background\n"
         "with in_background(print):\n"
-        "    signal.signal(signal.SIGINT, signal.SIG_IGN); print('x' * 500_000); print('told', file=sys.stderr, flush=True)\n"
+        "    signal.signal(signal.SIGINT, signal.SIG_IGN); print('x' * 500_000); print('printed', file=sys.stderr, flush=True)\n"
         "sys.exit(130)"
     )
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", script], stdout=pipe, stderr=pipe, text=True) as process:
         assert process.stderr is not None
-        assert process.stderr.readline() == "told\n"
+        assert process.stderr.readline() == "printed\n"
         while process.poll() is None:
             process.send_signal(signal.SIGINT)
             threading.Event().wait(0.05)

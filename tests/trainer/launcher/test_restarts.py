@@ -139,7 +139,7 @@ def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim
     for worker in range(2):
         with (outcome.folder / "steps.csv").open() as file:
             steps = [int(row["step"]) for row in csv.DictReader(file) if row["worker"] == str(worker)]
-        assert steps == sorted(set(steps)), "none is told twice"
+        assert steps == sorted(set(steps)), "none is reported twice"
         assert steps[-1] == STEPS
 
 

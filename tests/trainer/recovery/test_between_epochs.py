@@ -33,8 +33,8 @@ for epoch in range(3):
         count.made += 1
         if count.made == 10: model.net[0].requires_grad_(False)
         optimizer.zero_grad()
-        mine, told = model(x)
-        (mine - 0.9 * told - x.sum(1, keepdim=True)).pow(2).mean().backward()
+        mine, target = model(x)
+        (mine - 0.9 * target - x.sum(1, keepdim=True)).pow(2).mean().backward()
         optimizer.step()
         if count.made % 10 == 0: optimizer.state.clear()  # as for low-rank updates that are merged now and then
     model.teacher.load_state_dict(model.net.state_dict())

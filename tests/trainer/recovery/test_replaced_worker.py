@@ -93,15 +93,15 @@ COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer =
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize(
-    ("mode", "told"),
-    [*((mode, told) for mode in MODES for told in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
+    ("mode", "variables"),
+    [*((mode, variables) for mode in MODES for variables in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
 )
-@pytest.mark.sweep_except("AllReduce-told2")
+@pytest.mark.sweep_except("AllReduce-variables2")
 def test_worker_killed_during_startup_is_replaced_alone(
-    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, told: dict[str, str]
+    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, variables: dict[str, str]
 ) -> None:
-    runner = started(tmp_path, asked(mode, 3, 1000), COME, **told)
-    if "DIES" not in told:
+    runner = started(tmp_path, asked(mode, 3, 1000), COME, **variables)
+    if "DIES" not in variables:
         killed_when(runner, "worker-1", lambda: process_of(runner.pid, "worker-1") is not None)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output

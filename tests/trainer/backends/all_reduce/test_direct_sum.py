@@ -37,7 +37,7 @@ for repeated in range(20):
 if rank == workers - 1:
     sys.exit()
 input()  # The line comes when the last rank has exited.
-work = star.sum(own[0])  # the connection has ended: whoever waits is told, and not who begins
+work = star.sum(own[0])  # The connection is closed. Only wait() raises the error.
 for again in (False, True):  # whoever clears up after the first failure waits once more
     try:
         work.wait()

@@ -109,7 +109,7 @@ MOMENTS = {
     "a step has ended": "0 stepped 9 coordinator-0",
     "one knows that it is to save": "0 answered-save 5 coordinator-0",
     "a part is written": "1 asks-saved any coordinator-0",
-    "a part is told": "0 answered-saved any coordinator-0",
+    "a part is reported": "0 answered-saved any coordinator-0",
     "twice": "0 forward 7 coordinator-0,1 forward 8 coordinator-0",
     "a worker at the same time": "0 forward 8 coordinator-0,0 forward 8 worker-1",
     "the others wait for another worker": "1 forward 8 worker-1,0 asks-regroup any coordinator-0",
@@ -141,7 +141,7 @@ def test_workers_survive_a_killed_coordinator(tmp_path: Path, sha: str, moment: 
     assert len(set(reported)) == len(reported), "none was made twice"
     killed = {int(kill.split()[3][-1]) for kill in MOMENTS[moment].split(",") if "worker-" in kill}
     assert {entry for entry in EACH_ONCE if entry[0] not in killed} <= set(reported), (
-        "of who was killed some are not told"
+        "only a killed worker's reports may be missing"
     )
     assert {worker["state"] for worker in outcome.result["workers"]} == {"finished"}
 

@@ -59,12 +59,12 @@ def regroup(regrouping, requester, request, **callbacks):
 
 
 def make_regrouping(
-    workers: int, patience: float = 20.0, **callbacks: Callable[[int], None]
+    workers: int, timeout: float = 20.0, **callbacks: Callable[[int], None]
 ) -> tuple[Membership, Regrouping]:
-    membership = Membership(workers, patience, replaced=True, in_ring=True)
+    membership = Membership(workers, timeout, replaced=True, in_ring=True)
     for worker in range(workers):
         membership.connected(worker, 0)
-    return membership, Regrouping(membership, patience, **callbacks)
+    return membership, Regrouping(membership, timeout, **callbacks)
 
 
 def test_regroup_gives_all_workers_the_same_members() -> None:
@@ -130,8 +130,8 @@ def test_losing_a_member_retires_the_new_generation() -> None:
     assert retired == [0, 1]
 
 
-def make_barrier(workers: int, patience: float = 20.0) -> tuple[StartBarrier, ConcurrentRequests]:
-    meeting = StartBarrier(Membership(workers, patience, in_ring=True), patience)
+def make_barrier(workers: int, timeout: float = 20.0) -> tuple[StartBarrier, ConcurrentRequests]:
+    meeting = StartBarrier(Membership(workers, timeout, in_ring=True), timeout)
     return meeting, ConcurrentRequests(lambda requester, _: meeting.meet(requester))
 
 
@@ -159,7 +159,7 @@ def test_start_barrier_waits_for_a_replacement() -> None:
 
 
 def test_start_barrier_timeout_names_missing_worker() -> None:
-    _, together = make_barrier(3, patience=0.2)
+    _, together = make_barrier(3, timeout=0.2)
     together.ask("0", make_requester(0), {})
     together.ask("1", make_requester(1), {})
     for error in together.ended().values():
