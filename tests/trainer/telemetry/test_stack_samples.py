@@ -76,6 +76,11 @@ def train():
         torch.save(X, io.BytesIO())
 
 
+def clear_gradients():
+    MODEL(X).sum().backward()
+    torch.optim.SGD(MODEL.parameters()).zero_grad(set_to_none=False)
+
+
 def validate():
     MODEL(X)
 
@@ -94,6 +99,7 @@ def debug():
         ("matmul", train, "operator", "train", ""),
         ("item", train, "operator", "train", ""),
         ("run_backward", train, "operator", "train", "torch.Tensor.backward"),
+        ("zero_", clear_gradients, "operator", "clear_gradients", "torch.Optimizer.zero_grad"),
         ("compress", train, "script", "train", "zlib.compress"),
         ("unbind", train, "python_loop", "Model.forward", "torch.Tensor.__iter__"),
         ("min", train, "python_loop", "train", "min"),

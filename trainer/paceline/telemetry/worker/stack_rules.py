@@ -30,6 +30,7 @@ NOT_MODELS = ("torchmetrics", "torchvision.transforms", "kornia.augmentation")  
 FRAMEWORKS = ("transformers.trainer", "accelerate", "lightning", "pytorch_lightning", "paceline", "contextlib")
 PLUMBING = ("torch.nn.modules.module", "torch.utils._contextlib", "contextlib", "runpy")  # Left out of flame graphs.
 COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline._torch.collective_waits", "paceline.control")
+DECORATORS = ("_disable_dynamo.", "DisableContext.")  # The starts of functions that wrap zero_grad() and others.
 ITERATING = ("sum", "any", "all", "min", "max")  # On a tensor, these run one operator for each element.
 EVALUATION = re.compile("evaluat|validat|generate|predict", re.IGNORECASE)
 CHORE = re.compile("evaluat|save|checkpoint", re.IGNORECASE)
@@ -135,6 +136,7 @@ def _call(own: Site, below: Sequence[Site]) -> str:
         return own.callee
     chores = (site for site in reversed(below) if site.module.startswith(FRAMEWORKS) and CHORE.search(site.function))
     others = (site for site in below if not site.module.startswith((*FRAMEWORKS, *PLUMBING)))
+    others = (site for site in others if not site.function.startswith(DECORATORS))
     site = next(chores, None) or next(others, below[-1])
     return _label(site)
 
