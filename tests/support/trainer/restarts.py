@@ -93,6 +93,18 @@ def killed_when(runner: subprocess.Popen[str], name: str, when: Callable[[], boo
         os.kill(pid, signal.SIGKILL)
 
 
+def held_after(step: int, script: str) -> str:
+    """Return a variant of SCRIPT that waits after `step` for `release`, so that a kill cannot land any later."""
+    count = "        step += 1\n"
+    assert count in script
+    wait = f'        while step == {step} and not os.path.exists(os.environ["SEEN"] + "-released"): time.sleep(0.01)\n'
+    return script.replace(count, count + wait)
+
+
+def release(tmp_path: Path) -> None:
+    (tmp_path / "seen-released").touch()
+
+
 def saving(strategy: str) -> dict[str, Any]:
     return manifest(["python", "train.py"], strategy, workers=2, servers=2, checkpoint=CHECKPOINT)
 

@@ -28,7 +28,7 @@ from tests.support.runs import (
 )
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
-from tests.support.trainer.restarts import PLATEAU, ended, killed_when, saving, started, steps_of
+from tests.support.trainer.restarts import PLATEAU, ended, held_after, killed_when, release, saving, started, steps_of
 
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
 
@@ -48,8 +48,9 @@ def test_killing_a_server_gives_the_same_weights(tmp_path: Path, reference: Refe
         folder.mkdir()
         name, step = rng.choice(["ps-0", "ps-1"]), rng.randrange(1, STEPS)
         print(f"killed around step {step}: {name}")
-        runner = started(folder, saving(strategy), slow)
-        killed_when(runner, name, lambda: steps_of(folder) >= step)  # noqa: B023 - of this round
+        runner = started(folder, saving(strategy), held_after(step + 1, slow))
+        killed_when(runner, name, lambda: steps_of(folder) >= step)  # noqa: B023
+        release(folder)
         outcome = ended(runner, folder)
         assert outcome.code == 0, outcome.output
         assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
@@ -111,8 +112,9 @@ def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pyte
 def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
     document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
     slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
-    runner = started(tmp_path, document, slow)
+    runner = started(tmp_path, document, held_after(10, slow))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
+    release(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     (restart,) = outcome.result["restarts"]

@@ -13,7 +13,7 @@ from tests.support.runs import Outcome, Reference, eventually
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import SCRIPT, seen
 from tests.support.trainer.replaced_worker import SCRIPTS, SLOW, STEPS, asked
-from tests.support.trainer.restarts import ended, killed_when, process_of, started, steps_of
+from tests.support.trainer.restarts import ended, held_after, killed_when, process_of, release, started, steps_of
 
 SAMPLE = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # kills; `make sweep` has more
 MODES = ("Synchronous", "AllReduce")
@@ -40,8 +40,9 @@ def test_killed_worker_is_replaced_with_exact_result(
         folder.mkdir()
         worker, step = rng.randrange(3), rng.randrange(1, STEPS - 3)  # Before the script ends.
         print(f"killed around step {step}: worker-{worker}")
-        runner = started(folder, asked(mode, 3, 1000), SLOW)
+        runner = started(folder, asked(mode, 3, 1000), held_after(step + 2, SLOW))
         killed_when(runner, f"worker-{worker}", lambda: steps_of(folder, worker) >= step)  # noqa: B023
+        release(folder)
         outcome = ended(runner, folder)
         assert outcome.code == 0, outcome.output
         assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
@@ -85,6 +86,7 @@ def meet(self, native, ask=RendezvousStore.meet):
     ask(self, native)
 RendezvousStore.meet = meet
 while ordinal == "2" and "DIES" in os.environ and not os.path.exists(died): time.sleep(0.05)
+while ordinal == "1" and not os.path.exists(os.environ["SEEN"] + "-released"): time.sleep(0.05)
 if "GATHERS" in os.environ: paceline.mean(1.0)
 """
 COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer = paceline", 1)
@@ -103,6 +105,7 @@ def test_worker_killed_during_startup_is_replaced_alone(
     runner = started(tmp_path, asked(mode, 3, 1000), COME, **variables)
     if "DIES" not in variables:
         killed_when(runner, "worker-1", lambda: process_of(runner.pid, "worker-1") is not None)
+    release(tmp_path)  # Until now, worker 1 could not join the others.
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]

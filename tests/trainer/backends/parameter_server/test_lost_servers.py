@@ -15,7 +15,7 @@ from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import SCRIPT, STEPS
 from tests.support.trainer.replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
-from tests.support.trainer.restarts import ended, killed_when, process_of, started, steps_of
+from tests.support.trainer.restarts import ended, held_after, killed_when, process_of, release, started, steps_of
 
 KILLS = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # Kills per server; `make sweep` has more.
 SERVERS = 3
@@ -68,9 +68,10 @@ def test_killed_server_loses_no_update(tmp_path: Path, undisturbed: Outcome, los
         print(f"killed around step {step}: ps-{lost}")
         folder = tmp_path / str(step)
         folder.mkdir()
-        runner = started(folder, replicated_manifest(), SLOW)
+        runner = started(folder, replicated_manifest(), held_after(step + 2, SLOW))
         at_kill = list[int]()
         killed_when(runner, f"ps-{lost}", lambda: _counts(folder, at_kill, step))  # noqa: B023 - called within this iteration
+        release(folder)
         outcome = ended(runner, folder)
         assert outcome.code == 0, outcome.output
         assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
@@ -176,8 +177,9 @@ MEANS = SLOW.replace("        step += 1\n", "        step += 1\n        paceline
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_unreplayable_script_falls_back_to_checkpoint(tmp_path: Path, undisturbed: Outcome) -> None:
-    runner = started(tmp_path, replicated_manifest(every=8), MEANS)
+    runner = started(tmp_path, replicated_manifest(every=8), held_after(15, MEANS))
     killed_when(runner, "ps-1", lambda: steps_of(tmp_path) >= 14)
+    release(tmp_path)
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
