@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from paceline.launcher import result_store
-from paceline.launcher.result_store import ResultStore
+from paceline import storage
+from paceline.storage import Store
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role
 from paceline_core.results_policy import FOLDER, is_stored
@@ -157,7 +157,7 @@ def pod_order(pod: str) -> tuple[int, str]:
     return len(pod), pod
 
 
-def begin_run(store: ResultStore, uid: str, resumes: bool) -> Run:
+def begin_run(store: Store, uid: str, resumes: bool) -> Run:
     """Return which trainings this one continues. The first of its pods records that."""
     previous = _latest(store)  # Read first: it names this training only after the record exists.
     run = _read(store, f"{uid}/{RUN}", Run)
@@ -171,12 +171,12 @@ def begin_run(store: ResultStore, uid: str, resumes: bool) -> Run:
 
 def close_run(training: str) -> None:
     """Keep later trainings in a storage location from starting with the newest one's files."""
-    store = result_store.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
+    store = storage.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
     if uid := _latest(store):
         store.write(f"{uid}/{CLOSED}", b"")
 
 
-def indexes(store: ResultStore, uid: str) -> Iterator[tuple[str, Index]]:
+def indexes(store: Store, uid: str) -> Iterator[tuple[str, Index]]:
     """Yield each pod's newest index, from this training or one that it continues, in the order of the pods."""
     trainings: dict[str, str] = {}
     for training in (uid, *_run(store, uid).earlier):
@@ -190,12 +190,12 @@ def indexes(store: ResultStore, uid: str) -> Iterator[tuple[str, Index]]:
 
 def read_index(location: str, pod: str) -> Index | None:
     """Return a pod's index, or None if it has saved none. Raises SpecError."""
-    return _read(result_store.of(location, CLIENT_SECONDS), index_name(pod), Index)
+    return _read(storage.of(location, CLIENT_SECONDS), index_name(pod), Index)
 
 
 def find(training: str, uid: str = "") -> Results:
     """Return the results in a training's storage location: those with this UID, or the newest. Raises SpecError."""
-    store = result_store.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
+    store = storage.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
     uid = uid or _latest(store)
     found = dict(indexes(store, uid)) if UID.fullmatch(uid) else {}
     if not found:
@@ -211,7 +211,7 @@ def contents(location: str, path: str, size: int) -> Iterator[bytes]:
         pod, kind, path = path.split("/", 2)
         location = str(Path(location, pod, kind).resolve())
     try:
-        yield from result_store.of(location).pieces(path, size)
+        yield from storage.of(location).pieces(path, size)
     except FileNotFoundError:
         raise SpecError([f"{where}: {CHANGED}"]) from None
 
@@ -223,15 +223,15 @@ def _inherited(index: Index, uid: str) -> Index:
     return replace(index, format=2, files=files, state=state, starts_clean=False)
 
 
-def _latest(store: ResultStore) -> str:
+def _latest(store: Store) -> str:
     uid = (store.read(LATEST) or b"").decode(errors="replace")
     return uid if UID.fullmatch(uid) else ""
 
 
-def _run(store: ResultStore, uid: str) -> Run:
+def _run(store: Store, uid: str) -> Run:
     return _read(store, f"{uid}/{RUN}", Run) or Run()
 
 
-def _read(store: ResultStore, path: str, kind: type[T]) -> T | None:
+def _read(store: Store, path: str, kind: type[T]) -> T | None:
     data = store.read(path)
     return None if data is None else decode(data, kind, f"{store.url}/{path}")

@@ -21,7 +21,7 @@ from paceline.launcher.pod.pod_messages import Progress, warn_about
 from paceline.launcher.pod.unfinished_files import LOG_SECONDS, TICK_NANOSECONDS, OpenFiles
 from paceline.launcher.pod.working_directory import WorkingDirectory, may_leave_the_pod, version
 from paceline.launcher.result_files import Kind, ResultFile, State
-from paceline.launcher.result_store import PIECE, remove_file
+from paceline.storage import PIECE, remove_file
 
 PARTIAL = ".partial"  # The suffix under which a half-written file is set aside.
 BATCH_BYTES = 64 << 20

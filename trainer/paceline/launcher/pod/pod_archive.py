@@ -9,10 +9,11 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from paceline.launcher import result_files, result_store
+from paceline import storage
+from paceline.launcher import result_files
 from paceline.launcher.pod.pod_messages import warn_about
 from paceline.launcher.result_files import Index, ResultFile, State
-from paceline.launcher.result_store import Pieces
+from paceline.storage import Pieces
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch, Role
 
@@ -34,7 +35,7 @@ class PodArchive:
 
     def __init__(self, launch: Launch, location: str) -> None:
         root, _, self._uid = location.rpartition("/")
-        self._store = result_store.of(root)
+        self._store = storage.of(root)
         self._launch = launch
         self._folder = f"{self._uid}/{launch.name}"
         self._token = secrets.token_hex(16).encode()

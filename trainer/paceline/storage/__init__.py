@@ -17,7 +17,7 @@ RECORD_BYTES = 256 << 20  # Enough for the index of a million files.
 Pieces = Callable[[], Iterable[bytes]]  # Called again for each retry.
 
 
-class ResultStore(Protocol):
+class Store(Protocol):
     """A thread-safe storage location. Paths are relative to it. Methods raise OSError or a PacelineError."""
 
     url: str
@@ -48,12 +48,12 @@ class ResultStore(Protocol):
         self.put(path, lambda: [data], len(data))
 
 
-def of(url: str, timeout: float | None = None) -> ResultStore:
+def of(url: str, timeout: float | None = None) -> Store:
     """Return the store at a path or URL. An object store that is unreachable is retried for `timeout` seconds."""
     return _Bucket(url, timeout) if is_in_object_store(url) else _Folder(url)
 
 
-class _Folder(ResultStore):
+class _Folder(Store):
     def __init__(self, url: str) -> None:
         self.url = url
         self._root = Path(url)
@@ -109,7 +109,7 @@ class _Folder(ResultStore):
         return target
 
 
-class _Bucket(ResultStore):
+class _Bucket(Store):
     def __init__(self, url: str, timeout: float | None) -> None:
         from paceline.checkpoint.storage import bucket, object_store  # Only object stores need the library.
 
