@@ -35,7 +35,7 @@ spec:
       restartPolicy: Never
       securityContext:
         runAsNonRoot: true
-        fsGroup: 1000
+        fsGroup: 1000 # This changes the group of every file on the volume, so remove it for one that others use.
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: trainer

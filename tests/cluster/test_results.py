@@ -26,6 +26,7 @@ def check_gpu():
 check_gpu()
 dist.init_process_group("gloo")
 rank = dist.get_rank()
+os.makedirs("logs/run", exist_ok=True)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 first = torch.load("snapshot.pt")["epoch"] if os.path.exists("snapshot.pt") else 0
@@ -39,12 +40,14 @@ for epoch in range(first, first + 8):
         if epoch == 3:
             Path("best.pt").write_text("epoch 3")
 if rank == 0:
-    with open("starts.log", "a") as log:
+    with open("logs/run/starts.log", "a") as log:
         print(starts, os.environ["PACELINE_RUN_ID"], file=log)
 dist.barrier()
 print("trained from", starts)
 """
 FAULTS = """
+Path(f"logs/{rank}").touch()
+assert len(Path("logs/run/starts.log").read_text().splitlines()) == first // 8 + 1
 if (first, rank) == (8, 1):
     Path("/tmp/dead-gpu").touch()
     check_gpu()
@@ -76,7 +79,9 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
     manifest = training("train", ["python", "train.py"], workers=2, strategy="AllReduce", backoffLimit=1)
     (user.folder / "training.yaml").write_text(yaml.safe_dump(manifest))
     with checkpoint_volume(trainings):
-        user.paceline("submit training.yaml --code . --storage pvc://checkpoints --checkpoint-every 0")
+        user.paceline(
+            "submit training.yaml --code . --storage pvc://checkpoints --checkpoint-every 0 --shared-dir logs/run"
+        )
         trainings.until("train", phase="Running")
         starts(trainings)
         trainings.kubectl("delete", "pod", "train-worker-0", "--wait=false")
@@ -86,7 +91,9 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
     assert failures == [("worker-0", False), ("worker-1", True), ("worker-0", True)], status["failures"]
     assert "name 'prnt' is not defined" in status["message"]
     assert output.splitlines()[0].endswith("after the script failed; the training is Failed")
-    best, model, log = ((user.folder / "results" / name).read_text() for name in ("best.pt", "model.pt", "starts.log"))
+    best, model, log = (
+        (user.folder / "results" / name).read_text() for name in ("best.pt", "model.pt", "logs/run/starts.log")
+    )
     assert (best, model) == ("epoch 3", "trained")
     run_id = trainings.get("train")["metadata"]["uid"].replace("-", "")
     assert log.splitlines() == [f"[{epoch}, {epoch}] {run_id}" for epoch in (0, 8, 16)]

@@ -167,7 +167,7 @@ def test_submit_with_s3_checkpoints_resume_and_report(
     documented("delete")
     assert trainings.pods("train") == []
     user.is_refused("submit train.py --storage s3://team", "pass --resume to continue from there, or --fresh")
-    results = user.folder / documented("download train").splitlines()[-1].partition(":")[0]
+    results = user.folder / user.paceline("download train").splitlines()[-1].partition(":")[0]
     assert final_weight(results) == sum(range(300))
     assert sorted(path.name for path in results.iterdir()) == [".gitignore", "out", "weights.safetensors"]
     report = user.folder / documented("report s3://").partition(":")[0]

@@ -20,10 +20,10 @@ def linked(results, **more):
     return scene
 
 
-def reports(scene, name, outcome):
+def reports(scene, name, outcome, details=""):
     received = scene.reports[scene.pods[name].uid]
     scene.reports[scene.pods[name].uid] = replace(
-        received, report=received.report.model_copy(update={"results": outcome})
+        received, report=received.report.model_copy(update={"results": outcome, "results_details": details})
     )
     return scene
 
@@ -39,6 +39,14 @@ def shown(scene, before=None):
 
 def condition(found):
     return next(((c["status"], c["reason"]) for c in found["conditions"] if c["type"] == CONDITION), None)
+
+
+def test_condition_shows_an_unstored_file_until_it_is_stored():
+    scene = linked(STORED)
+    behind = shown(reports(scene, "worker-1", Outcome.BEHIND, "has not stored '{last}.pt'"))
+    assert condition(behind) == ("False", "UploadBehind")
+    assert "worker-1 has not stored '{last}.pt'" in [each["message"] for each in behind["conditions"]]
+    assert condition(shown(reports(scene, "worker-1", ""), behind)) is None
 
 
 def test_restart_waits_until_all_files_are_stored():

@@ -44,7 +44,7 @@ def test_released_working_directory_is_restored(storage: Path, tmp_path: Path, u
     (folder / "deleted.txt").write_text("submitted")
     pod = replace(launch(Role.WORKER), training_id="d" * 32, results=f"{storage}/results/{uid}", weights=str(tmp_path))
     results = StoredResults(
-        pod, WorkingDirectory(folder, ()), resumes=True, is_terminating=lambda: False, on_retry=lambda: None
+        pod, WorkingDirectory(folder, ()), resumes=True, is_terminating=lambda: False, on_change=lambda *_: None
     )
     variables = results.begin(pod)
     results.save(State.STOPPED)

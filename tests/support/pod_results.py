@@ -2,6 +2,7 @@
 
 import math
 import tempfile
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from paceline_core.launch import RUN_ID, Launch, Role
 from paceline_core.timeouts import Timeouts
 
 CODE = {"train.py": "", "config.json": "before"}
-NO_RETRY = Timeouts(results_retry=0)
+NO_RETRY = Timeouts(results_retry=0, results_interval=36_000)  # The test runs the passes.
 
 
 def write(folder, files):
@@ -33,6 +34,7 @@ def contents(folder):
 class Pod:
     def __init__(self, root, location, ordinal, workers=2, resumes=False, exclude=(), timeouts=NO_RETRY):
         own = Path(tempfile.mkdtemp(dir=root))
+        self.reports = []
         self.folder = own / "code"
         self.scratch = own / "results"
         write(self.folder, CODE)
@@ -44,7 +46,15 @@ class Pod:
         if location is None:
             self.results = PodResults(self.launch, directory)
         else:
-            self.results = StoredResults(self.launch, directory, resumes, lambda: False, lambda: None)
+            self.results = StoredResults(self.launch, directory, resumes, lambda: False, self._on_change)
+
+    def _on_change(self, *report):
+        if threading.current_thread() is threading.main_thread():
+            self.reports.append(report)
+
+    def reported(self):
+        self.results.report()
+        return self.reports[-1]
 
     def begin(self, attempt):
         self.run_id = self.results.begin(replace(self.launch, training_id=f"{attempt:032x}")).get(RUN_ID)
@@ -62,6 +72,9 @@ class Pod:
     def ends(self, state=State.SUCCEEDED, **more):
         self.outcome = self.results.save(state, **more)
         return self
+
+    def is_lost(self):
+        self.results._background.close()
 
     def written(self):
         return dict(contents(self.folder).items() - CODE.items())

@@ -24,6 +24,7 @@ ID_FILE = "id"
 ADDRESS = PREFIX + "LINK"  # The variable with the address at which the entrypoint accepts links.
 SHARED_MEMORY = PREFIX + "SHARED_MEMORY"  # The variable that names a folder of shared memory that no other pod uses.
 RELEASE = b"release\n"  # From the operator: the training has finished, so no restart will follow.
+DETAILS_LENGTH = 1000
 # The variables that differ between attempts.
 VARIABLES = tuple(PREFIX + name for name in ("TRAINING_ID", "INCARNATION", "SPEC", "RESUME", "REHEARSES", "IN_PLACE"))
 
@@ -84,3 +85,4 @@ class Report(Message):
     attempt: int
     exit: Exit | None = None
     results: str = ""  # A results_policy.Outcome.
+    results_details: str = Field(default="", max_length=DETAILS_LENGTH)  # A phrase that follows the pod's name.

@@ -23,6 +23,8 @@ class Outcome(StrEnum):
     """The state of one pod's results, as the pod reports it to the operator."""
 
     TRANSFERRING = "Transferring"  # The pod restores or uploads them, or waits for the client.
+    BEHIND = "UploadBehind"  # The script runs, and a file stays unstored.
+    WITHHELD = "FilesWithheld"  # The script runs without earlier files, beside which it has failed.
     RETRYING = "UploadRetrying"
     SAVED = "Saved"  # The storage or the client has all of them.
     POSSIBLY_INCOMPLETE = "PossiblyIncomplete"  # Saved, but an earlier pod was lost between two uploads.

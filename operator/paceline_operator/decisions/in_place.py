@@ -50,7 +50,7 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
     if report.attempt < pod.attempt:
         return replace(pod, phase="Pending", ready=False, is_restarting=True)
     if report.results:
-        pod = replace(pod, results=report.results, results_since=received.at)
+        pod = replace(pod, results=report.results, results_details=report.results_details, results_since=received.at)
     if report.attempt > pod.attempt or report.exit is None:
         return pod
     message = report.exit.message

@@ -92,6 +92,7 @@ class Pod:
     is_restarting: bool = False  # It is pending because its entrypoint has yet to start this attempt.
     needs_new_pod: bool = False  # Its entrypoint reports that it is unfit for another attempt.
     results: str = ""  # The state of its results, as its running entrypoint reports it.
+    results_details: str = ""
     results_since: float = 0.0
 
     @property

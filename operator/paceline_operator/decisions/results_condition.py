@@ -22,12 +22,15 @@ PROBLEMS: dict[str, tuple[bool | None, str]] = {
     Outcome.UPLOAD_FAILED: (False, "{} could not store its results; its log has the cause"),
     Outcome.NOT_FETCHED: (False, f"the results of {{}} are lost, because no client fetched them; {USE_STORAGE}"),
     Outcome.TOO_LARGE: (False, f"the results of {{}} beyond {HELD_BYTES / 1e9:g} GB are lost; {USE_STORAGE}"),
+    Outcome.BEHIND: (False, "{} {}"),
+    Outcome.WITHHELD: (None, "{} {}"),
     Outcome.NOT_CONFIRMED: (None, "{} did not confirm that its results are saved; rebuild the trainer image"),
     Outcome.POSSIBLY_INCOMPLETE: (
         None,
         "the results are stored, but an earlier pod of {} was lost, and with it any changes since its last upload",
     ),
 }
+PASSING = (Outcome.RETRYING, Outcome.BEHIND, Outcome.WITHHELD)  # These last only while a pod reports them.
 
 
 def decide(observed: Observed, state: PersistedState, before: Mapping[str, Any]) -> Fact | None:
@@ -43,10 +46,11 @@ def decide(observed: Observed, state: PersistedState, before: Mapping[str, Any])
         ended += [p.replica for p in pods if not p.is_worker and state.result == "Succeeded"]
         outcomes |= {replica: Outcome.NOT_FETCHED for replica in ended if not outcomes.get(replica)}
     for outcome, (value, message) in PROBLEMS.items():
-        if old is not None and old["reason"] == outcome != Outcome.RETRYING:
+        if old is not None and old["reason"] == outcome and outcome not in PASSING:
             return value, old["reason"], old["message"]
         if replica := next((replica for replica, found in outcomes.items() if found == outcome), None):
-            return value, str(outcome), message.format(replica)
+            details = next((p.results_details for p in pods if p.replica == replica), "")
+            return value, str(outcome), message.format(replica, details)
     return (True, str(Outcome.SAVED), "all pods have saved their results") if state.result == "Succeeded" else None
 
 

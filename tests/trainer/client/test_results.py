@@ -132,7 +132,11 @@ def waiting(pod, attempt=0):
 
 def test_pod_holds_its_files_and_retries_after_a_failed_upload(pods, tmp_path, monkeypatch):
     monkeypatch.setattr(pod_results, "RETRY_PAUSE_SECONDS", 0.1)
-    pod = pods.start(0, workers=1, timeouts=Timeouts(results_retry=120)).writes({"log": "x"}).syncs()
+    pod = (
+        pods.start(0, workers=1, timeouts=Timeouts(results_retry=120, results_interval=36_000))
+        .writes({"log": "x"})
+        .syncs()
+    )
     (tmp_path / "storage").rename(tmp_path / "away")
     (tmp_path / "storage").symlink_to(os.devnull)
     with ThreadPoolExecutor() as thread:

@@ -3,14 +3,17 @@
 import os
 import shutil
 from contextlib import closing
+from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
-from paceline.launcher import result_files
+from paceline.launcher import result_files, stored_trainings
+from paceline.launcher.pod import backlog, captured_files, shared_folders
 from paceline.launcher.pod.pod_archive import PodArchive
 from paceline.launcher.result_files import State
+from paceline.storage import PIECE
 from paceline_core.errors import ResultsNotSaved
 from paceline_core.results_policy import Outcome
 from paceline_core.timeouts import Timeouts
@@ -70,7 +73,7 @@ def test_files_survive_in_an_object_store(s3_server, tmp_path, uploads, monkeypa
 def test_new_run_starts_without_files(pods, resumes):
     pods.start(0).writes({"best.pt": "1"}).ends()
     if resumes:
-        result_files.close_run(pods.url)
+        stored_trainings.close(pods.url)
     pod = pods.start(0, attempt=1, uid="0b", resumes=resumes)
     assert (pod.written(), pod.run_id) == ({}, "0b")
 
@@ -101,7 +104,12 @@ def test_changes_to_another_pods_files_last(pods, tmp_path):
     shutil.rmtree(first.begin(1).folder / "step-5")
     second.begin(1).writes({"note": "new"}).ends(State.FAILED)
     first.ends(State.FAILED)
-    assert contents(pods.download().folder) == first.begin(2).written() == second.begin(2).written() == {"note": "new"}
+    earlier = {"paceline/attempt-0/note": "old", "paceline/attempt-0/step-5/1": "shard"}
+    assert first.begin(2).written() == second.begin(2).written() == {"note": "new"}
+    assert contents(pods.download().folder) == {"note": "new"} | earlier
+    shutil.rmtree(tmp_path / "target")
+    first.ends()
+    second.ends()
     assert not list(tmp_path.rglob("step-5"))
 
 
@@ -123,8 +131,8 @@ def test_truncated_file_does_not_replace_a_whole_one(pods, name, save, size):
     assert pod.begin(1).written() == whole
 
 
-def test_open_file_waits_unless_it_is_a_log(pods, monkeypatch):
-    pod = pods.start(0).writes({"state": "whole", "step-1": "x"}).syncs()
+def test_open_file_holds_back_its_folder_unless_it_is_a_log(pods, monkeypatch):
+    pod = pods.start(0, workers=1).writes({"state": "whole", "step-1": "x"}).syncs()
     (pod.folder / "step-1").unlink()
     with (
         (pod.folder / "state").open("wb", 0) as a,
@@ -134,29 +142,112 @@ def test_open_file_waits_unless_it_is_a_log(pods, monkeypatch):
         for file in (a, b, c):
             file.write(b"half")
         pod.syncs()
-        assert contents(pods.download().folder) == {"state": "whole", "step-1": "x", "log": "half"}
-        monkeypatch.setattr("paceline.launcher.pod.file_sync.LOG_SECONDS", 0)
+        assert contents(pods.download().folder) == {"state": "whole", "step-1": "x"}
+        monkeypatch.setattr("paceline.launcher.pod.captured_files.LOG_SECONDS", 0)
         pod.syncs()
     assert pods.start(0).written() == {"state": "whole", "new": "half", "log": "half"}
 
 
-def test_file_that_is_rewritten_during_its_upload_is_not_listed(pods, monkeypatch):
-    pod = pods.start(0).writes({"state": "first"}).syncs().writes({"state": "second"})
+def test_file_that_is_rewritten_during_every_upload_is_stored_from_a_copy(pods, monkeypatch):
+    saves = iter("abcd")
+    pod = pods.start(0).writes({"last.pt": "first"}).syncs()
     put = PodArchive.put
-    monkeypatch.setattr(PodArchive, "put", lambda *arguments: pod.writes({"state": "th"}) and put(*arguments))
+
+    def save():
+        return pod.writes({"last.pt": next(saves) * (PIECE + 1)})
+
+    monkeypatch.setattr(PodArchive, "put", lambda *arguments: save() and put(*arguments))
+    save().syncs()
+    assert contents(pods.download().folder) == {"last.pt": "first"}
     pod.syncs()
-    assert pods.start(0).written() == {"state": "first"}
+    assert set(pods.start(0).written()["last.pt"]) == {"b"}
 
 
-def test_background_pass_warns_of_an_error_and_tries_again(pods, tmp_path, monkeypatch, capsys):
-    def fail_once(*_):
-        monkeypatch.undo()
-        raise RuntimeError("broken on purpose")
+def test_file_that_never_rests_is_reported_and_then_holds_back_no_other(pods, monkeypatch):
+    pod = pods.start(0).writes({"last.pt": "PK\x03\x04half", "best.pt": "whole"}).syncs()
+    assert pod.reported() == ("", "")
+    monkeypatch.setattr(backlog, "BLOCKED_INTERVALS", 0)
+    monkeypatch.setattr(backlog, "SLOW_INTERVALS", 0)
+    outcome, text = pod.syncs().reported()
+    assert outcome is Outcome.BEHIND
+    assert text.startswith("has not stored 'last.pt': it is written again before it can be copied; save less often")
+    assert contents(pods.download().folder) == {"best.pt": "whole"}
+    assert pod.writes({"last.pt": "whole"}).syncs().reported() == ("", "")
 
-    monkeypatch.setattr(PodArchive, "put", fail_once)
+
+def test_abandoned_archive_delays_no_deletion(pods, monkeypatch):
+    monkeypatch.setattr(captured_files, "LOG_SECONDS", 0)
+    pod = pods.start(0).writes({"data.z01": "PK\x03\x04part", "step-1": "x"}).syncs()
+    (pod.folder / "step-1").unlink()
+    pod.writes({"step-2": "y"}).syncs()
+    assert pods.start(0).written() == {"step-2": "y"}
+
+
+@pytest.mark.parametrize("records", [0, 7])
+def test_archive_that_torch_closed_after_an_exception_is_half_written(pods, monkeypatch, records):
+    pod = pods.start(0)
+    state = [torch.ones(3) for _ in range(9)]
+    torch.save(state, pod.folder / "last.pt")
+    whole = pod.syncs().written()
+    write_record = torch._C.PyTorchFileWriter.write_record
+    allowed = iter([write_record] * records)
+    monkeypatch.setattr(torch._C.PyTorchFileWriter, "write_record", lambda *arguments: next(allowed)(*arguments))
+    with pytest.raises(StopIteration):
+        torch.save(state, pod.folder / "last.pt")
+    assert list(whole) == ["last.pt"]
+    assert pod.ends(State.STOPPED).begin(1).written() == whole
+
+
+def test_checkpoint_with_a_half_written_file_is_not_restored(pods):
+    pod = pods.start(0, workers=1).writes({"step-1/model": "whole"}).syncs().writes({"step-2/config": "x"}).syncs()
+    pod.writes({"step-2/model": "PK\x03\x04half"}).ends(State.STOPPED)
+    assert pod.begin(1).written() == {"step-1/model": "whole"}
+
+
+def test_shards_that_are_rewritten_in_place_come_from_one_save(pods):
+    first, second = (pods.start(rank).writes({f"last/{rank}": "old"}).syncs() for rank in (0, 1))
+    first.writes({"last/0": "new"}).ends(State.STOPPED)
+    second.writes({"last/1": "new"}).results.store_changes(most_bytes=0)
+    assert first.begin(1).written() == pods.start(1, attempt=1).written() == {"last/0": "old", "last/1": "old"}
+
+
+def test_earlier_versions_are_bounded_and_end_with_a_success(pods, tmp_path):
+    pod = pods.start(0, workers=1).writes({"last.pt": "good"}).syncs().writes({"last.pt": "broken"})
+    pod.ends(State.FAILED)
+    assert contents(pods.download().folder) == {"last.pt": "broken", "paceline/attempt-0-previous/last.pt": "good"}
+    for attempt in range(1, 9):
+        pod.begin(attempt).writes({"log": str(attempt)}).ends(State.FAILED)
+    stored = tmp_path / "storage/train/results/0a/worker-0"
+    assert sorted(contents(stored).values()) == [*"1678", "broken", "good"]
+    pod.begin(9).ends()
+    assert contents(stored) == {"files/last.pt": "broken", "files/log": "8"}
+
+
+def test_background_pass_reports_an_error_and_tries_again(pods, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(PodArchive, "put", mock.Mock(side_effect=RuntimeError("broken on purpose")))
     pods.start(0, timeouts=Timeouts(results_interval=0.1)).writes({"model": "x"})
+    eventually(lambda: "has not stored 'model': the upload fails (broken on purpose)" in capsys.readouterr().err)
+    monkeypatch.undo()
     eventually((tmp_path / "storage/train/results/0a/worker-0/files/model").exists)
-    assert "the pod will try again: broken on purpose" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("limit", "cause"), [("LARGE_BYTES", "2 pods write large files into 'step-1'"), ("RESTORE_RATE", "must restore")]
+)
+def test_shared_folder_is_recommended_once(pods, monkeypatch, capsys, limit, cause):
+    monkeypatch.setattr(shared_folders, limit, 0)
+    for rank in (1, 0):
+        pods.start(rank).writes({f"step-1/{rank}": "shard"}).syncs().syncs()
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert cause in warning
+    assert "--shared-dir" in warning
+
+
+def test_files_that_exceed_the_disk_are_refused_before_the_restore(pods, monkeypatch):
+    pods.start(0).writes({"model": "large"}).ends(State.STOPPED)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: mock.Mock(free=4))
+    with pytest.raises(ResultsNotSaved, match=r"needs 5 bytes, but the disk has 4 bytes; .*--shared-dir"):
+        pods.start(0)
 
 
 def test_pod_that_was_replaced_stores_nothing_more(pods):
@@ -174,12 +265,29 @@ def test_damaged_file_is_not_restored(pods, tmp_path, capsys):
     assert "the script starts without them: 'a'" in capsys.readouterr().err
 
 
-def test_script_that_refuses_its_earlier_files_restarts_without_them(pods):
-    pod = pods.start(0, workers=1).writes({"out/log": "x"}).ends(State.FAILED)
-    pod.begin(1).ends(State.FAILED, message="FileExistsError: [Errno 17] File exists: 'out'")
-    assert not (pod.begin(2).folder / "out").exists()
-    pod.writes({"out/model": "y"}).ends()
-    assert contents(pods.download().folder) == {"out/log": "x", "out/model": "y"}
+@pytest.mark.parametrize(
+    ("messages", "restored"),
+    [
+        (["FileExistsError: [Errno 17] File exists: '/tmp/cache'"] * 2, ["last.pt", "out/log"]),
+        (["FileExistsError: [Errno 17] File exists: './out/'"], ["last.pt"]),
+        (["FileExistsError: [Errno 17] File exists: 'last.pt' -> 'out/log'"], ["last.pt"]),
+        (["ValueError: Output directory (out) already exists and is not empty."], ["last.pt"]),
+        (["FileExistsError: refusing to overwrite"], ["last.pt", "out/log"]),
+        (["FileExistsError: refusing to overwrite"] * 2, []),
+    ],
+)
+def test_script_restarts_without_the_files_that_it_refuses(pods, tmp_path, messages, restored):
+    old = {"last.pt": "900", "out/log": "old"}
+    pod = pods.start(0, workers=1).writes(old).ends(State.FAILED)
+    for attempt, message in enumerate(messages, 1):
+        pod.begin(attempt).ends(State.FAILED, message=message)
+    assert sorted(pod.begin(9).written()) == restored
+    assert pod.reported()[0] == ("" if len(restored) == 2 else Outcome.WITHHELD)
+    new = dict.fromkeys(old, "new")
+    pod.writes(new).ends()
+    expected = new | {f"paceline/attempt-0/{name}": old[name] for name in old if name not in restored}
+    assert contents(pods.download().folder) == expected
+    assert contents(tmp_path / "storage/train/results/0a/worker-0/files") == expected
 
 
 def test_unwritable_storage_is_refused_before_the_script_starts(pods, tmp_path):

@@ -1,6 +1,9 @@
 """The commands that manage trainings in a cluster: submit, list, logs, download, suspend, resume and delete."""
 
 import argparse
+import dataclasses
+import shlex
+import sys
 from datetime import UTC, datetime
 
 from paceline.cli import download_command, follow, script_options
@@ -8,7 +11,7 @@ from paceline.client import Client, Submission, TrainingInfo, code_upload, pod_s
 from paceline.manifest import scripts
 from paceline.telemetry import json_text
 from paceline.terminal import standard_streams
-from paceline.terminal.text import printable, printable_log_line
+from paceline.terminal.text import own_command, printable, printable_log_line
 from paceline_core.errors import SpecError
 
 LONGEST = 2000  # Characters shown per line.
@@ -102,7 +105,7 @@ def _submission(options: argparse.Namespace) -> Submission:
         submission = Submission.of_script(script, options.code, options.exclude or ())
     if options.follow:
         submission = submission.with_held_results()
-    return submission.with_options(
+    return dataclasses.replace(submission, command=_command_line(options)).with_options(
         options.name,
         options.image,
         options.queue,
@@ -117,7 +120,14 @@ def _submission(options: argparse.Namespace) -> Submission:
         exclude_results=options.exclude_results or (),
         set_volume_group=options.set_volume_group,
         take_over=options.take_over,
+        shared_dirs=options.shared_dir or (),
+        resume_from=options.resume_from,
     )
+
+
+def _command_line(options: argparse.Namespace) -> str:
+    """Return this command for messages, unless it has variables, whose values may be secrets."""
+    return f"{own_command()} {'submit ...' if options.env else shlex.join(sys.argv[1:])}"
 
 
 def _preview(submission: Submission, options: argparse.Namespace) -> int:
@@ -126,6 +136,8 @@ def _preview(submission: Submission, options: argparse.Namespace) -> int:
     if options.follow:
         flag = "--dry-run" if options.dry_run else "--list-files"
         raise SpecError([f"{flag} starts nothing to follow; remove one of the two options"])
+    if options.resume_from and options.dry_run:
+        _say("warning: a manifest resumes the newest training; pass --resume-from again when you submit it")
     if options.list_files and code is None:
         raise SpecError(["--list-files has nothing to list, because a manifest sends no files without --code"])
     if options.code_store is not None:

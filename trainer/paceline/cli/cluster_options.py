@@ -40,6 +40,9 @@ def add(
     download.add_argument("name", metavar="NAME", help="a training, even a deleted one, or STORAGE/NAME as a URL")
     download.add_argument("-o", "--output", type=Path, metavar="DIR", help="target folder (default: runs/NAME-ID)")
     download.add_argument("--overwrite", action="store_true", help="replace files that have other contents")
+    stored = download.add_mutually_exclusive_group()
+    stored.add_argument("--list", action="store_true", help="list the stored trainings with this name instead")
+    stored.add_argument("--id", help="download this one of them")
     for name, summary in (
         ("suspend", "save a training's checkpoint and remove its pods"),
         ("resume", "resume a suspended training"),
@@ -54,6 +57,8 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     switch = partial(option, action=argparse.BooleanOptionalAction)
     option("file", type=given, metavar="FILE", help="a script (.py), or a DistributedTraining in YAML")
     option("--storage", metavar="URL", help="pvc://, s3://, gs:// or az:// location of code, checkpoints and results")
+    shared = "mount this folder from the storage's volume in every worker"
+    option("--shared-dir", action="append", metavar="DIR", help=shared)
     script_options.add_checkpoint_interval(submit)
     option("--secret", action="append", metavar="NAME", help="give the workers a Secret's keys as variables")
     option("--volume", action="append", metavar="CLAIM:/PATH[:ro]", help="mount a volume claim in the workers")
@@ -71,6 +76,7 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--priority", metavar="NAME", help="Kueue WorkloadPriorityClass")
     switch("--replace", help="first delete a training with the same name")
     switch("--resume", help="continue from the checkpoints and files of an earlier training with the same name")
+    option("--resume-from", metavar="ID", help="continue this training of `download --list` instead of the newest")
     switch("--fresh", help="delete those checkpoints, and start over")
     option("--take-over", action="store_true", help="use a storage folder that belongs to another namespace")
     group = "if the storage's volume is not writable, open every file on it to the group of the image's user"
@@ -110,6 +116,6 @@ def _without_defaults(options: argparse.Namespace) -> list[str]:
     """Return the options of `submit` whose defaults would contradict the command line."""
     return [
         *(() if scripts.is_script(options.file) else OF_SCRIPTS),
-        *(("resume", "fresh") if options.resume or options.fresh else ()),
+        *(("resume", "fresh") if options.resume or options.fresh or options.resume_from else ()),
         *(("follow",) if options.dry_run or options.list_files else ()),
     ]

@@ -3,13 +3,13 @@
 import argparse
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
-from paceline.client import Client, Downloaded, pod_settings
+from paceline.client import Client, Downloaded, StoredTraining, pod_settings
 from paceline.client.download import OnProgress
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
@@ -23,16 +23,36 @@ LONGEST = 2000  # Characters shown per line.
 def download(options: argparse.Namespace) -> int:
     """Download the results of a training, or those in a training's folder of its storage."""
     name = options.name
-    with progress_bar() as on_progress:
-        if "://" in name:
-            url = pod_settings.check_storage_url(name, "download")
-            api = Client(options.namespace, options.context).api if url.startswith(pod_settings.VOLUME_SCHEME) else None
-            target = Target(options.output, options.overwrite, on_progress)
-            downloaded = Stored(Location.of_url(url)).download(api, target)
-        else:
-            client = Client(options.namespace, options.context)
-            downloaded = client.download(name, options.output, overwrite=options.overwrite, on_progress=on_progress)
+    if "://" in name:
+        url = pod_settings.check_storage_url(name, "download")
+        api = Client(options.namespace, options.context).api if url.startswith(pod_settings.VOLUME_SCHEME) else None
+        stored = Stored(Location.of_url(url), options.id or "", is_prefix=bool(options.id))
+        if options.list:
+            return _print_trainings(stored.listed(api))
+        with progress_bar() as on_progress:
+            downloaded = stored.download(api, Target(options.output, options.overwrite, on_progress))
+    else:
+        client = Client(options.namespace, options.context)
+        if options.list:
+            return _print_trainings(client.stored_trainings(name))
+        with progress_bar() as on_progress:
+            downloaded = client.download(
+                name, options.output, overwrite=options.overwrite, on_progress=on_progress, stored_id=options.id
+            )
     print(printable(summary(downloaded), LONGEST))
+    return 0
+
+
+def _print_trainings(trainings: Sequence[StoredTraining]) -> int:
+    if not trainings:
+        standard_streams.say("no training has stored results there")
+        return 0
+    row = "{:10}{:20}{:11}{:>7}{:>11}{}".format
+    print(row("ID", "LAST UPLOAD (UTC)", "SCRIPT", "FILES", "SIZE", ""))
+    for each in trainings:
+        when = time.strftime("%Y-%m-%d %H:%M", time.gmtime(each.time)) if each.time else ""
+        note = "   --resume continues this one" if each.is_resumed else ""
+        print(printable(row(each.id[:8], when, each.state, f"{each.files:,}", size_text(each.size), note), LONGEST))
     return 0
 
 

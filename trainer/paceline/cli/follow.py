@@ -138,6 +138,7 @@ class _Display:
         self._warnings = ScriptWarnings()
         self._state = ""
         self._figures = ""
+        self._results = ""
         self._shown_at = 0.0
         self._findings: set[tuple[object, ...]] = set()  # Those that were shown.
         self._bar_of: str | None = None  # The pod whose progress bar is in the unfinished last line.
@@ -158,6 +159,11 @@ class _Display:
             self._state = state
             self._figures = figures
             self._shown_at = time.monotonic()
+        condition = training.results_condition
+        results = condition["message"] if condition.get("status", "True") != "True" else ""
+        if results not in ("", self._results) and not training.has_ended:
+            self._print(printable(f"warning: {results}", LONGEST))
+        self._results = results
         for finding in status.get("findings") or ():
             self._show_finding(finding, training.has_ended)
 

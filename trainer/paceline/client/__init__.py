@@ -12,7 +12,8 @@ from paceline.client.results import Downloaded
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.trainings import Client
+from paceline.launcher.stored_trainings import StoredTraining
 from paceline.manifest.scripts import Script
 from paceline_core.errors import SpecError
 
-__all__ = ["Client", "Downloaded", "Script", "SpecError", "Submission", "TrainingInfo"]
+__all__ = ["Client", "Downloaded", "Script", "SpecError", "StoredTraining", "Submission", "TrainingInfo"]

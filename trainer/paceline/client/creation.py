@@ -16,9 +16,11 @@ from paceline.client import (
     pod_settings,
     results,
     shared_claims,
+    shared_dirs,
     storage,
 )
 from paceline.client.api import TRAININGS, Api, Object
+from paceline.client.earlier_training import EarlierTraining
 from paceline.client.folder_owner import Owner
 from paceline.client.kubectl import KubectlError
 from paceline.client.storage import Location, Storage
@@ -56,10 +58,14 @@ class Creation:
         """Create the training. `delete` removes the one that it replaces, and waits for that. Raises SpecError."""
         with self._stack:
             upload = self._add_code_and_secrets(code_store)
+            shared_dirs.mount(self._document)
             self._check_references(code_store)
             existing = self._check_manifest(replace, fresh)
             self._settle_checkpoints(existing, fresh)
-            earlier_results = self._open_results() if fresh else None
+            folder = self._open_results(fresh)
+            earlier = folder and EarlierTraining(self._submission, folder, fresh)
+            if earlier and (notice := earlier.notice(self._submission.command)):
+                self._warnings.append(notice)
             self._record_owner()
             upload()
             if not self._keeps_anything():
@@ -75,8 +81,10 @@ class Creation:
                     delete(self._name)
                 if fresh and (checkpoints := self._folder("checkpoint")) is not None:
                     self._open(checkpoints).run("remove-checkpoints")
-                if earlier_results is not None:
-                    self._close_results(earlier_results)
+                if folder and fresh:
+                    self._close_results(folder)
+                if earlier:
+                    earlier.hand_over(self._say)
                 self._stack.close()  # A volume that one node mounts at a time must be free for the training.
                 created = TrainingInfo(self._api.create(TRAININGS, self._document))
                 undo.pop_all()
@@ -222,8 +230,13 @@ class Creation:
             except SpecError as error:
                 self._warn(f"the folder's owner could not be recorded ({error})")
 
-    def _open_results(self) -> Storage | None:
-        """Return the training's folder under `results.to`, or None if there is none that the client can reach."""
+    def _open_results(self, fresh: bool) -> Storage | None:
+        """Return the training's folder under `results.to`, or None if the client need not or cannot reach it."""
+        if (self._submission.resume_from or shared_dirs.of(self._document)) and (location := self._folder("results")):
+            self._check_owner(self._open(location), fresh=True)
+            return self._open(location)
+        if not fresh:
+            return self._opened.get(self._own_folder() or "")
         try:
             if (location := self._folder("results")) is None:
                 return None

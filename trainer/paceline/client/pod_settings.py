@@ -105,7 +105,8 @@ def add_volume(document: Object, option: str) -> str:
     match = VOLUME_OPTION.fullmatch(option)
     if match is None:
         raise SpecError([f"--volume {option}: use CLAIM:/PATH, or CLAIM:/PATH:ro to mount it read-only"])
-    _mount(workers_of(document), trainer_of(document), match["claim"], match["path"], bool(match["read_only"]))
+    settings = {"readOnly": True} if match["read_only"] else {}
+    mount(workers_of(document), trainer_of(document), match["claim"], match["path"], settings)
     return match["claim"]
 
 
@@ -116,7 +117,7 @@ def add_storage(document: Object, url: str) -> str:
     if url.startswith(VOLUME_SCHEME):
         place = VolumePath.parse(url)
         for pod, container in ((workers_of(document), trainer), (servers, server)):
-            _mount(pod, container, place.claim, STORAGE_FOLDER)
+            mount(pod, container, place.claim, STORAGE_FOLDER)
         return str(STORAGE_FOLDER / place.path)
     # Any Secret may hold the store's credentials. Other variables may apply only to the workers' hardware.
     own = {variable["name"] for variable in server.get("env") or ()}
@@ -151,15 +152,16 @@ def volume_of_claim(pod: Object, claim: str | None) -> str | None:
     return next((volume["name"] for volume in pod.get("volumes") or () if claim and claim_of(volume) == claim), None)
 
 
-def _mount(pod: Object, container: Object, claim: str, path: str, is_read_only: bool = False) -> None:
+def mount(pod: Object, container: Object, claim: str, path: str, settings: Object | None = None) -> None:
+    """Mount a claim in one container of a pod. Raises SpecError."""
     name = volume_of_claim(pod, claim)
     if name is None:
         name = f"paceline-claim-{len(pod.get('volumes') or ())}"
         extend(pod, "volumes", {"name": name, "persistentVolumeClaim": {"claimName": claim}})
-    mount = {"name": name, "mountPath": path, **({"readOnly": True} if is_read_only else {})}
-    if any(other["mountPath"] == path and other != mount for other in container.get("volumeMounts") or ()):
+    entry = {"name": name, "mountPath": path, **(settings or {})}
+    if any(other["mountPath"] == path and other != entry for other in container.get("volumeMounts") or ()):
         raise SpecError([f"two volumes would be mounted at {path}; remove one, or choose another path"])
-    extend(container, "volumeMounts", mount)
+    extend(container, "volumeMounts", entry)
 
 
 def extend(owner: Object, field: str, *items: Object) -> None:

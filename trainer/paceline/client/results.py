@@ -16,12 +16,15 @@ from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import KeepWaiting, WaitingPod
 from paceline.launcher import result_files
 from paceline.launcher.result_files import Index, Results, State
+from paceline.launcher.stored_trainings import StoredTraining
 from paceline.reports.sources.run_folders import RUNS
 from paceline.telemetry import json_text
+from paceline.terminal import slow_work, standard_streams
 from paceline_core.errors import SpecError
 
 RECORD = "paceline-results-{}"  # A ConfigMap that outlives the training with this name.
 LABELS = {"app.kubernetes.io/managed-by": "paceline"}
+SLOW_SECONDS = 20.0
 TRIES = 3  # A running training may replace a file between the reading of its index and its download.
 
 
@@ -63,6 +66,7 @@ class Stored:
 
     location: Location
     uid: str = ""
+    is_prefix: bool = False  # The user has given only the start of the UID.
 
     @classmethod
     def of(cls, training: TrainingInfo) -> "Stored | None":
@@ -122,14 +126,27 @@ class Stored:
         with storage.opened(api, self.location) as store:
             self._find(store)
 
+    def listed(self, api: Api | None) -> list[StoredTraining]:
+        """Return all trainings in the folder, oldest first. Raises SpecError."""
+        with storage.opened(api, self.location) as store:
+            return stored_trainings(store)
+
     def _find(self, store: Storage) -> Results:
-        return result_files.decode(store.run("find-results", "", *filter(None, [self.uid])), Results, store.url)
+        uid = next((each.id for each in stored_trainings(store, self.uid)), self.uid) if self.is_prefix else self.uid
+        with slow_work.announce(
+            "listing the results, which reads all shared files", standard_streams.say, SLOW_SECONDS
+        ):
+            return result_files.decode(store.run("find-results", "", *filter(None, [uid])), Results, store.url)
+
+
+def stored_trainings(store: Storage, wanted: str = "") -> list[StoredTraining]:
+    """Return the trainings in a folder, or only the `wanted` one. Raises SpecError."""
+    return result_files.decode(store.run("list-results", "", wanted), list[StoredTraining], store.url)
 
 
 def _state(latest: Mapping[str, Index], phase: str, is_complete: bool) -> str:
     """Describe the results of an attempt, or return "" if they are those of a success, and nothing is lost."""
-    states = {index.state for index in latest.values()}
-    state = next(each for each in (State.FAILED, State.RUNNING, State.STOPPED, State.SUCCEEDED) if each in states)
+    state = State.worst(index.state for index in latest.values())
     notes = []
     if not is_complete or phase == "Failed":
         when = {State.RUNNING: "while the script was running", State.STOPPED: "after the script was stopped"}
@@ -139,6 +156,8 @@ def _state(latest: Mapping[str, Index], phase: str, is_complete: bool) -> str:
     gaps = [pod for pod, each in latest.items() if each.has_gap or (phase == "Failed" and each.state is State.RUNNING)]
     if workers := [pod for pod in gaps if pod.startswith("worker")]:
         notes.append(f"a pod of {workers[0]} did not store its last changes, if it had any")
+    if unfinished := sorted(folder for each in latest.values() for folder in each.unfinished if folder.endswith("/")):
+        notes.append(f"{unfinished[0]} is incomplete")
     return "; ".join(notes)
 
 

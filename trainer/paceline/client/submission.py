@@ -12,8 +12,10 @@ from pathspec import GitIgnoreSpec
 
 from paceline import manifest
 from paceline.client import code_delivery, pod_settings
+from paceline.client import shared_dirs as sharing
 from paceline.client.code_files import CodeFiles
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
+from paceline.launcher.result_files import UID
 from paceline.manifest import scripts
 from paceline.manifest.scripts import Script
 from paceline_core import validation
@@ -37,6 +39,8 @@ class Submission:
     references: tuple[tuple[str, str], ...] = ()  # The kind and name of each object that must exist.
     set_volume_group: bool = False
     take_over: bool = False
+    resume_from: str | None = None
+    command: str = "paceline submit ..."  # The command line that messages repeat.
 
     @classmethod
     def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -100,6 +104,8 @@ class Submission:
         exclude_results: Sequence[str] = (),
         set_volume_group: bool = False,
         take_over: bool = False,
+        shared_dirs: Sequence[str] = (),
+        resume_from: str | None = None,
     ) -> Self:
         """Return a copy with these settings.
 
@@ -121,6 +127,8 @@ class Submission:
             set_volume_group: If the image's user cannot write to the volume of the storage or the code, let its group
                 read and write every file on that volume.
             take_over: Use the training's folder in the storage even if it belongs to another namespace.
+            shared_dirs: Folders of the working directory that all workers mount from the volume of `storage`.
+            resume_from: Resume the stored training whose ID starts like this, instead of the newest.
         """
         document = deepcopy(self.manifest)
         if name is not None:
@@ -141,7 +149,13 @@ class Submission:
         url = self.storage if storage is None else pod_settings.check_storage_url(storage, "--storage")
         if url is not None and url.startswith(VOLUME_SCHEME):
             references.append((CLAIMS, VolumePath.parse(url).claim))
-        _add_storage(document, url, storage is not None, checkpoint_every, resume)
+        _add_storage(document, url, storage is not None, checkpoint_every, resume or resume_from is not None)
+        if resume_from is not None and not (
+            UID.fullmatch(resume_from) and document["spec"].get("results", {}).get("to")
+        ):
+            fix = "give that training's --storage, and its ID from `paceline download NAME --list`"
+            raise SpecError([f"--resume-from {resume_from!r}: is not a stored training; {fix}"])
+        sharing.add(document, shared_dirs)
         _exclude_results(document, exclude_results)
         validation.training(document)
         return replace(
@@ -151,6 +165,7 @@ class Submission:
             references=tuple(dict.fromkeys(references)),
             set_volume_group=self.set_volume_group or set_volume_group,
             take_over=self.take_over or take_over,
+            resume_from=resume_from or self.resume_from,
         )
 
     def with_held_results(self) -> Self:
@@ -162,6 +177,9 @@ class Submission:
     def warnings(self) -> list[str]:
         """Return what the user should know before this training starts."""
         texts = self.code.warnings() if self.code else []
+        for folder in sharing.of(self.manifest):
+            if self.code and any(name.startswith(f"{folder}/") for name in self.code.sizes):
+                texts.append(f"--shared-dir hides the files in {folder}/ that are sent; leave them out with --exclude")
         resources = pod_settings.trainer_of(self.manifest).get("resources") or {}
         reserved = {*(resources.get("limits") or ()), *(resources.get("requests") or ())}
         if scripts.GPU in reserved and not reserved & {"cpu", "memory"}:

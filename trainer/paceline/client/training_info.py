@@ -73,7 +73,9 @@ class TrainingInfo:
     @property
     def lost_results(self) -> str:
         """Return the operator's account of results that are not saved, or ""."""
-        return str(self.results_condition["message"]) if self.results_condition.get("status") == "False" else ""
+        condition = self.results_condition
+        is_lost = condition.get("status") == "False" and condition.get("reason") != results_policy.Outcome.BEHIND
+        return str(condition["message"]) if is_lost else ""
 
     @property
     def failed_replica(self) -> str | None:

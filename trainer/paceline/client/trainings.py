@@ -15,6 +15,7 @@ from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
+from paceline.launcher.stored_trainings import StoredTraining
 from paceline.terminal import slow_work, standard_streams
 from paceline.terminal.text import printable
 from paceline_core.errors import SpecError
@@ -138,6 +139,7 @@ class Client:
         *,
         overwrite: bool = False,
         on_progress: OnProgress = lambda *_: None,
+        stored_id: str | None = None,
     ) -> Downloaded:
         """Download a training's results, also while it runs, after it has failed, and after it is deleted.
 
@@ -148,15 +150,14 @@ class Client:
             folder: Where to put the files. The default is a folder in ./runs.
             overwrite: Replace files that have other contents, instead of refusing to download.
             on_progress: Called with the bytes received, and the bytes known to be needed.
+            stored_id: The ID of one of `stored_trainings`, or its start, to download that one.
         """
         target = Target(None if folder is None else Path(folder), overwrite, on_progress)
         resource = self.api.get(TRAININGS, name)
+        if stored_id:
+            return Stored(self._stored(name, resource).location, stored_id, is_prefix=True).download(self.api, target)
         if resource is None:
-            stored = Stored.recorded(self.api, name)
-            if stored is None:
-                where = f"there is no training {name} in namespace {self.namespace}, and no record of its storage"
-                raise SpecError([f"{where}; give its folder instead, such as pvc://CLAIM/{name} or s3://BUCKET/{name}"])
-            return stored.download(self.api, target)
+            return self._stored(name, None).download(self.api, target)
         training = TrainingInfo(resource)
         if (stored := Stored.of(training)) is not None:
             training = self._await_last_upload(training)
@@ -179,6 +180,10 @@ class Client:
             raise SpecError([f"{name} has failed, and its pods hold no files ({training.message})"])
         return downloaded
 
+    def stored_trainings(self, name: str) -> Sequence[StoredTraining]:
+        """Return the trainings that have stored results under this name, oldest first."""
+        return self._stored(name, self.api.get(TRAININGS, name)).listed(self.api)
+
     def suspend(self, name: str) -> None:
         """Suspend a training. It saves a checkpoint if it has `spec.checkpoint`, and its pods are removed."""
         self._set_suspended(name, True)
@@ -196,6 +201,14 @@ class Client:
             if time.monotonic() > deadline:
                 raise SpecError([f"{name} is still being deleted after {DELETE_MINUTES} min; see `kubectl get pods`"])
             time.sleep(POLL_SECONDS)
+
+    def _stored(self, name: str, resource: Object | None) -> Stored:
+        stored = Stored.recorded(self.api, name) if resource is None else Stored.of(TrainingInfo(resource))
+        if stored is None:
+            unknown = f"there is no training {name} in namespace {self.namespace}, and no record of its storage"
+            fix = f"give its folder instead, such as pvc://CLAIM/{name} or s3://BUCKET/{name}"
+            raise SpecError([f"{unknown if resource is None else f'{name} has no storage'}; {fix}"])
+        return stored
 
     def _states(self, first: TrainingInfo) -> Generator[TrainingInfo, None, None]:
         """Yield a training's current state on each request. Raises SpecError once another training has its name."""

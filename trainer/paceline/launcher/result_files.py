@@ -5,10 +5,13 @@ writes its script's files to POD/files and its weights to POD/weights, and then 
 
 A listed file is never overwritten: its next version goes to POD/versions. A training that resumes another lists that
 one's files where they are. Once its script has succeeded, a pod gives all of its files their usual paths.
+
+The names in UID/rounds tell each pod how far the others are. `pod/shared_folders.py` describes NAME/results/shared.
 """
 
+import io
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
@@ -18,16 +21,21 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from paceline import storage
+from paceline.files import bounded_reading
 from paceline.storage import Store
 from paceline_core.errors import SpecError
 from paceline_core.launch import Role
-from paceline_core.results_policy import FOLDER, is_stored
+from paceline_core.results_policy import is_stored
 from paceline_core.spec import MAX_WORKERS
 
 FIRST = f"{Role.WORKER}-0"
 LATEST = "latest"
 RUN = "run.json"
 CLOSED = "closed"  # No later training resumes the one that has this file.
+ROUNDS = "rounds"
+SHARED = "shared"
+SHARED_FILES = f"{SHARED}/files"
+EARLIER = "paceline/attempt-"  # The start of the names under which earlier versions are downloaded.
 UID = re.compile(r"[0-9a-f-]{1,64}")
 POD = re.compile(r"(worker|ps)-\d+")
 SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -47,6 +55,11 @@ class State(StrEnum):
     FAILED = "failed"
     SUCCEEDED = "succeeded"
 
+    @classmethod
+    def worst(cls, states: Iterable["State"]) -> "State":
+        """Return the state of a training whose pods have these."""
+        return min(states, key=[cls.FAILED, cls.RUNNING, cls.STOPPED, cls.SUCCEEDED].index)
+
 
 class ResultFile(Struct, frozen=True, omit_defaults=True, gc=False):
     """One file, link or deletion. Its name is relative to the working directory, or to the folder of the weights."""
@@ -62,6 +75,9 @@ class ResultFile(Struct, frozen=True, omit_defaults=True, gc=False):
     is_executable: bool = False
     is_set_aside: bool = False  # It is downloaded, but no pod gets it.
     target: str = ""  # Of a link.
+    is_temporary: bool = False  # It is set aside until the script succeeds.
+    is_folder: bool = False  # Of a deletion.
+    is_shared: bool = False  # It is in a shared folder, and `stored_as` is its path in the folder `results`.
 
     def __post_init__(self) -> None:
         for name in (self.name, self.own_path):
@@ -82,7 +98,19 @@ class ResultFile(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def path(self, uid: str, pod: str) -> str:
         """Return the file's path in the folder `results`, given the training and the pod that list it."""
-        return f"{self.uid or uid}/{pod}/{self.own_path}".lstrip("/")
+        return self.stored_as if self.is_shared else f"{self.uid or uid}/{pod}/{self.own_path}".lstrip("/")
+
+
+Listed = tuple[str, ResultFile]  # A file, after the pod that lists it.
+
+
+class Change(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One change to an index, with the entry that it has replaced."""
+
+    name: str
+    before: ResultFile | None = None
+    is_deletion: bool = False
+    is_append: bool = False
 
 
 class Index(Struct, frozen=True, kw_only=True):
@@ -99,6 +127,16 @@ class Index(Struct, frozen=True, kw_only=True):
     training_id: str = ""  # Of that attempt.
     has_gap: bool = False  # A predecessor ended without storing its last changes.
     starts_clean: bool = False  # The script refuses to run beside the files of an earlier attempt.
+    refused: tuple[str, ...] = ()  # It refuses to run beside these files and folders.
+    refused_in: int = -1  # The last attempt that failed like that.
+    recent: tuple[tuple[Change, ...], ...] = ()  # By pass: the changes that other pods may not have caught up with.
+    # The folders that await an upload. A new one ends with a slash, and includes its subfolders.
+    unfinished: tuple[str, ...] = ()
+    cuts: dict[str, int] = {}  # What this attempt has taken back; see `half_stored`.
+
+    def refuses(self, name: str) -> bool:
+        """Return True if the script must start without this file."""
+        return self.starts_clean or any(f"{name}/".startswith(f"{path}/") for path in self.refused)
 
     @property
     def written(self) -> list[ResultFile]:
@@ -125,7 +163,7 @@ class Results(Struct, frozen=True):
     indexes: Annotated[dict[Annotated[str, Meta(pattern=rf"^{POD.pattern}\Z")], Index], Meta(min_length=1)]
 
 
-def encode(value: Struct) -> bytes:
+def encode(value: object) -> bytes:
     """Return an index or another record as JSON."""
     return msgspec.json.encode(value)
 
@@ -159,21 +197,25 @@ def pod_order(pod: str) -> tuple[int, str]:
 
 def begin_run(store: Store, uid: str, resumes: bool) -> Run:
     """Return which trainings this one continues. The first of its pods records that."""
-    previous = _latest(store)  # Read first: it names this training only after the record exists.
-    run = _read(store, f"{uid}/{RUN}", Run)
+    previous = resumable(store)  # Read first: it names this training only after the record exists.
+    run = read(store, f"{uid}/{RUN}", Run)
     if run is None:
-        continues = resumes and previous not in ("", uid) and store.read(f"{previous}/{CLOSED}") is None
+        continues = resumes and previous not in ("", uid)
         run = Run((previous, *_run(store, previous).earlier) if continues else ())
         if run.earlier:
             store.write(f"{uid}/{RUN}", encode(run))
     return run
 
 
-def close_run(training: str) -> None:
-    """Keep later trainings in a storage location from starting with the newest one's files."""
-    store = storage.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
-    if uid := _latest(store):
-        store.write(f"{uid}/{CLOSED}", b"")
+def resumable(store: Store) -> str:
+    """Return the UID of the training that a new one would resume, or ""."""
+    uid = latest(store)
+    return uid if uid and store.read(f"{uid}/{CLOSED}") is None else ""
+
+
+def first_of_run(store: Store, uid: str) -> str:
+    """Return the first of the trainings that this one continues, or itself."""
+    return (uid, *_run(store, uid).earlier)[-1]
 
 
 def indexes(store: Store, uid: str) -> Iterator[tuple[str, Index]]:
@@ -184,24 +226,13 @@ def indexes(store: Store, uid: str) -> Iterator[tuple[str, Index]]:
             if name.endswith(".json") and POD.fullmatch(pod := name.removesuffix(".json")):
                 trainings.setdefault(pod, training)
     for pod in sorted(trainings, key=pod_order):
-        if (index := _read(store, f"{trainings[pod]}/{index_name(pod)}", Index)) is not None:
+        if (index := read(store, f"{trainings[pod]}/{index_name(pod)}", Index)) is not None:
             yield pod, (index if trainings[pod] == uid else _inherited(index, trainings[pod]))
 
 
 def read_index(location: str, pod: str) -> Index | None:
     """Return a pod's index, or None if it has saved none. Raises SpecError."""
-    return _read(storage.of(location, CLIENT_SECONDS), index_name(pod), Index)
-
-
-def find(training: str, uid: str = "") -> Results:
-    """Return the results in a training's storage location: those with this UID, or the newest. Raises SpecError."""
-    store = storage.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
-    uid = uid or _latest(store)
-    found = dict(indexes(store, uid)) if UID.fullmatch(uid) else {}
-    if not found:
-        why = "no pod has stored any yet, or the trainer image's Paceline is too old for that"
-        raise SpecError([f"{training}: has no results: {why}"])
-    return Results(uid=uid, indexes=found)
+    return read(storage.of(location, CLIENT_SECONDS), index_name(pod), Index)
 
 
 def contents(location: str, path: str, size: int) -> Iterator[bytes]:
@@ -211,27 +242,51 @@ def contents(location: str, path: str, size: int) -> Iterator[bytes]:
         pod, kind, path = path.split("/", 2)
         location = str(Path(location, pod, kind).resolve())
     try:
-        yield from storage.of(location).pieces(path, size)
+        is_shared = SHARED in path.split("/")[:2] and where == f"{location}/{path}"
+        yield from _start_of(Path(location), path, size) if is_shared else storage.of(location).pieces(path, size)
     except FileNotFoundError:
         raise SpecError([f"{where}: {CHANGED}"]) from None
 
 
+def _start_of(folder: Path, path: str, size: int) -> Iterator[bytes]:
+    """Yield the start of a file that a running script may have added to."""
+    with bounded_reading.opened(folder, path) or io.BytesIO() as file:
+        while size and (piece := file.read(min(size, storage.PIECE))):
+            size -= len(piece)
+            yield piece
+    if size:
+        raise FileNotFoundError(path)
+
+
 def _inherited(index: Index, uid: str) -> Index:
     """Return an earlier training's index as the one that resumes it sees it."""
-    files = tuple(replace(file, uid=file.uid or uid) for file in index.files if file.kind == "files")
-    state = State.RUNNING if index.state is State.RUNNING else State.STOPPED
-    return replace(index, format=2, files=files, state=state, starts_clean=False)
+
+    def located(file: ResultFile) -> ResultFile:
+        return replace(file, uid=file.uid or uid) if file.has_contents else file
+
+    return replace(
+        index,
+        format=2,
+        files=tuple(located(file) for file in index.files if file.kind == "files" and not file.is_temporary),
+        recent=tuple(tuple(replace(c, before=c.before and located(c.before)) for c in each) for each in index.recent),
+        state=State.RUNNING if index.state is State.RUNNING else State.STOPPED,
+        starts_clean=False,
+        refused=(),
+        refused_in=-1,
+    )
 
 
-def _latest(store: Store) -> str:
+def latest(store: Store) -> str:
+    """Return the UID of the newest training that has stored anything, or ""."""
     uid = (store.read(LATEST) or b"").decode(errors="replace")
     return uid if UID.fullmatch(uid) else ""
 
 
 def _run(store: Store, uid: str) -> Run:
-    return _read(store, f"{uid}/{RUN}", Run) or Run()
+    return read(store, f"{uid}/{RUN}", Run) or Run()
 
 
-def _read(store: Store, path: str, kind: type[T]) -> T | None:
+def read(store: Store, path: str, kind: type[T]) -> T | None:
+    """Return a record, or None if it is missing. Raises SpecError."""
     data = store.read(path)
     return None if data is None else decode(data, kind, f"{store.url}/{path}")

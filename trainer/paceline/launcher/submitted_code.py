@@ -24,11 +24,13 @@ SCRIPT_FOLDER = "PACELINE_SCRIPT_FOLDER"  # A variable with the script's folder,
 
 def main(arguments: Sequence[str], folder: Path = Path(FOLDER)) -> int:
     """Unpack the code and install its requirements. Return the exit code."""
-    location, sha256 = arguments
+    location, sha256, *mount_points = arguments
     try:
         for name in (CODE, ENVIRONMENT):  # The kubelet may run an init container again.
             shutil.rmtree(folder / name, ignore_errors=True)
         _unpack(location, sha256, folder)
+        for path in mount_points:
+            Path(path).mkdir(parents=True, exist_ok=True)
         requirements.install(folder / CODE, folder / CODE / os.environ.get(SCRIPT_FOLDER, ""), folder / ENVIRONMENT)
     except (PacelineError, OSError) as error:
         print(error, file=sys.stderr)

@@ -18,7 +18,7 @@ from typing import IO
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import step_of
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.launcher import result_files
+from paceline.launcher import result_files, stored_trainings
 from paceline.reports.sources import saved_reports
 from paceline_core.errors import PacelineError, UsageError
 
@@ -49,10 +49,20 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
             yield json.dumps(next((step_of(each.name) for each in location.complete()), None)).encode()
         case ["remove-checkpoints", training]:
             _remove_checkpoints(lookup.place_of(training))
+        case _:
+            yield from _run_on_results(arguments, source)
+
+
+def _run_on_results(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
+    match arguments:
         case ["close-results", training]:
-            result_files.close_run(training)
+            stored_trainings.close(training)
+        case ["prepare-results", training, resumed, *shared]:
+            stored_trainings.prepare(training, resumed, shared)
+        case ["list-results", training, wanted]:
+            yield result_files.encode(stored_trainings.listed(training, wanted))
         case ["find-results", training, *uid]:
-            yield result_files.encode(result_files.find(training, *uid))
+            yield result_files.encode(stored_trainings.find(training, *uid))
         case ["read-index", results, pod]:
             yield _held_index(results, pod)
         case ["read-results", results]:

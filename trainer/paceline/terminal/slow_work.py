@@ -8,9 +8,9 @@ SECONDS = 1.0
 
 
 @contextmanager
-def announce(message: str, show: Callable[[str], None]) -> Iterator[None]:
-    """Call `tell` with the message if the block is still running after SECONDS."""
-    timer = threading.Timer(SECONDS, show, [message])
+def announce(message: str, show: Callable[[str], object], seconds: float | None = None) -> Iterator[None]:
+    """Call `show` with the message if the block is still running after these seconds, or SECONDS."""
+    timer = threading.Timer(seconds or SECONDS, show, [message])
     timer.daemon = True
     timer.start()
     try:

@@ -1,32 +1,27 @@
-"""Copy files between a pod's working directory and its archive."""
+"""Track which files of a pod's working directory are stored, and restore them."""
 
 import hashlib
-import math
 import os
 import posixpath
-import stat
-import time
-from collections.abc import Callable, Iterator, Mapping
+import shutil
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from paceline.launcher.pod import unfinished_files
-from paceline.launcher.pod.pod_archive import BATCH_FILES, THREADS, Listed, PodArchive
-from paceline.launcher.pod.pod_messages import Progress, warn_about
-from paceline.launcher.pod.unfinished_files import LOG_SECONDS, TICK_NANOSECONDS, OpenFiles
+from paceline.launcher import half_stored
+from paceline.launcher.pod.pod_archive import BATCH_FILES, THREADS, PodArchive
+from paceline.launcher.pod.pod_messages import USE_SHARED_DIR, Progress, warn_about
 from paceline.launcher.pod.working_directory import WorkingDirectory, may_leave_the_pod, version
-from paceline.launcher.result_files import Kind, ResultFile, State
+from paceline.launcher.result_files import Listed, ResultFile
 from paceline.storage import PIECE, remove_file
+from paceline.terminal.text import size_text
+from paceline_core.errors import ResultsNotSaved
 
 PARTIAL = ".partial"  # The suffix under which a half-written file is set aside.
-BATCH_BYTES = 64 << 20
-COMMIT_SECONDS = 5.0  # A long pass commits this often, so that one that is cut short keeps its finished folders.
-COMMIT_FILES = 2000  # A large index waits a second longer for each so many files.
 LEFT_OUT = "credentials and files with unprintable names are not among the results"
 
 
@@ -38,79 +33,75 @@ class FileSync:
 
     def __init__(self, directory: WorkingDirectory) -> None:
         self._directory = directory
-        self._root = directory.path
+        self.root = directory.path
         self._seen = directory.versions()  # Of the files that need no upload.
         self._code = frozenset(self._seen)  # Every new pod has these names.
         self._inherited = self._code  # The names that come back unless their deletion is recorded.
-        self._copies: dict[str, ResultFile] = {}  # The stored file, of any pod, that each seen one equals.
-        self.has_restored = False
+        self.copies: dict[str, ResultFile] = {}  # The stored file, of any pod, that each seen one equals.
+        self.restored: Collection[str] = ()
 
     def restore(self, archive: PodArchive, merged: Mapping[str, Listed]) -> None:
         """Make the directory hold the code and these files, instead of those of the last attempt."""
         present = self._directory.versions()
         for name in present:
             # A file that the storage has never had, such as a sidecar's newest, must stay.
-            was_stored = name not in self._code and (name in self._copies or name + PARTIAL in archive.files)
+            was_stored = name not in self._code and (name in self.copies or name + PARTIAL in archive.history.files)
             is_deleted = merged[name][1].kind == "deleted" if name in merged else was_stored
             if is_deleted:
-                remove_file(self._root, name)
+                remove_file(self.root, name)
                 self._forget(name)
         missing = {}
         for name, (_, file) in merged.items():
-            copy = self._copies.get(name) if present.get(name) == self._seen.get(name) else None
+            copy = self.copies.get(name) if present.get(name) == self._seen.get(name) else None
             if copy is not None and (copy.sha256, copy.target) == (file.sha256, file.target):
-                self._copies[name] = file
+                self.copies[name] = file
             elif file.kind != "deleted" and not self._directory.excludes(name):
                 missing[name] = file.size
+        self._check_room(missing, present)
         progress = Progress("restoring the working directory", missing)
-        for batch in _batches(missing):
-            _for_each(lambda name: self._fetch(archive, *merged[name], progress), batch, missing)
-        _date_folders(self._root, self._copies if missing else {})
+        for_each(lambda name: self._fetch(archive, *merged[name], progress), list(missing), missing)
+        date_folders(self.root, self.copies if missing else {})
         # Another pod may have replaced its own file meanwhile.
-        lost = [name for name in missing if name not in self._copies and name in archive.files]
+        lost = [name for name in missing if name not in self.copies and name in archive.history.files]
         for name in lost:
-            del archive.files[name]
+            del archive.history.files[name]
         warn_about("these files were changed or deleted in the storage, so the script starts without them", lost)
         replaced = [name for name in missing if name in self._code and merged[name][1].uid]
         warn_about("the resumed training had written these files, which replace the submitted ones", replaced)
         archive.index = replace(archive.index, has_gap=archive.index.has_gap or bool(lost))
         self._inherited = self._code.union(merged)
-        self.has_restored = bool(self._copies)
+        self.restored = frozenset(self.copies)
 
-    def store(self, archive: PodArchive, open_files: OpenFiles, state: State, most_bytes: float = math.inf) -> bool:
-        """Upload what has changed, smallest folders first. Return True if the archive needs a commit."""
-        changed, gone = self.changes()
-        if changed:
-            archive.check_current()
-        progress = Progress("storing the working directory", changed, is_announced=state is not State.RUNNING)
-        committed_at = time.monotonic()
-        postponed: list[str] = []
+    def record(self, archive: PodArchive, found: int, file: ResultFile, is_append: bool) -> None:
+        """List an uploaded file, which had the version `found`."""
+        history = archive.history
+        self._seen[file.name] = found
+        if file is self.copies.get(file.name) or not file.target.isprintable():
+            return
+        self.copies[file.name] = file
+        history.change(file.name, file, is_append)
+        for folder in half_stored.parents(file.name):
+            if (deletion := history.files.get(folder[:-1])) is not None and deletion.is_folder:
+                history.change(deletion.name, None)
+        if (aside := history.files.get(file.name + PARTIAL)) is not None and aside.is_set_aside:
+            del history.files[aside.name]
 
-        def send(name: str) -> None:
-            if not self._send(archive, open_files, state, name, progress):
-                postponed.append(name)
-
-        for batch in _batches(changed):
-            most_bytes -= sum(changed[name] for name in batch)
-            if most_bytes < 0:
-                return True
-            if time.monotonic() > committed_at + COMMIT_SECONDS + len(archive.files) / COMMIT_FILES:
-                archive.commit(State.RUNNING)
-                committed_at = time.monotonic()
-            _for_each(send, batch, changed)
-        if state is not State.RUNNING:
-            warn_about("these files cannot be read, or are still changing, and are not stored", postponed)
-        elif any(name not in self._copies for name in postponed):
-            return True  # A deleted checkpoint stays in the storage until the one that replaces it is there.
-        for name in gone:
+    def record_deletions(self, archive: PodArchive, names: Collection[str]) -> None:
+        """List these files as deleted, and also the folders that went with them, for the other pods' files."""
+        history = archive.history
+        deleted = partial(ResultFile, "deleted", size=0, sha256="", attempt=archive.index.attempt)
+        own = [name for name in names if name in history.files and history.files[name].attempt == archive.index.attempt]
+        for name in sorted(names):
             self._forget(name)
-            archive.files.pop(name, None)
-            if name in self._inherited and may_leave_the_pod(name):
-                archive.files[name] = ResultFile("deleted", name, 0, "", archive.index.attempt)
-        return bool(changed or gone)
+            if may_leave_the_pod(name):
+                history.change(name, deleted(name) if name in self._inherited else None)
+        if own and archive.index.workers > 1:
+            for folder in sorted(half_stored.folders(own) - half_stored.folders(self._seen)):
+                if not os.path.lexists(self.root / folder):
+                    history.change(folder[:-1], deleted(folder[:-1], is_folder=True))
 
-    def changes(self) -> tuple[dict[str, int], set[str]]:
-        """Return the sizes of the files and links that are not stored as they are, and the names that are gone."""
+    def changes(self) -> tuple[dict[str, os.stat_result], set[str]]:
+        """Return the files and links that are not stored as they are, and the names that are gone."""
         changed = {}
         gone = set(self._seen)
         left_out = []
@@ -119,134 +110,41 @@ class FileSync:
             if version(status) == self._seen.get(name):
                 continue
             if may_leave_the_pod(name):
-                changed[name] = status.st_size
+                changed[name] = status
             else:
                 left_out.append(name)
                 self._seen[name] = version(status)
         warn_about(LEFT_OUT, left_out)
         return changed, gone
 
-    def _send(self, archive: PodArchive, open_files: OpenFiles, state: State, name: str, progress: Progress) -> bool:
-        """Store one file or link. Return False if it has to wait for a later pass."""
-        path = self._root / name
-        try:
-            if path.is_symlink():
-                link = ResultFile("link", name, 0, "", archive.index.attempt, target=os.readlink(path))
-                if link.target.isprintable():
-                    archive.files[name] = self._remember(link, path.lstat())
-                return True
-            file = path.open("rb", buffering=0)
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            return False
-        except PermissionError:
-            return state is State.RUNNING  # The last pass names it.
-        with file:
-            status = os.fstat(file.fileno())
-            # A write within the same tick of the clock would leave the file's version as it is.
-            time.sleep(min(TICK_NANOSECONDS, max(0, status.st_ctime_ns + TICK_NANOSECONDS - time.time_ns())) / 1e9)
-            copy = self._copies.get(name)
-            if copy is not None and copy.size == status.st_size and copy.sha256 == _sha256(file, copy.size):
-                self._remember(copy, status)
-            elif state is State.SUCCEEDED or _is_finished(file, name, status, copy, open_files):
-                if (stored := upload(archive, "files", name, file, status, progress)) is None:
-                    return False
-                archive.files[name] = self._remember(stored, status)
-                if (aside := archive.files.get(name + PARTIAL)) is not None and aside.is_set_aside:
-                    del archive.files[aside.name]
-            elif state is State.RUNNING:
-                return False
-            elif (stored := upload(archive, "files", name + PARTIAL, file, status, progress)) is not None:
-                archive.files[stored.name] = replace(stored, is_set_aside=True)
-                warn_about("the script ended while it was writing a file, which is set aside", [stored.name])
-        return True
+    def _check_room(self, sizes: Mapping[str, int], present: Collection[str]) -> None:
+        """Fail before the node would evict the pod for filling its disk, which would repeat on every node."""
+        needed = sum(size for name, size in sizes.items() if name not in present)
+        if needed and needed > (free := shutil.disk_usage(self.root).free):
+            problem = f"restoring the files of all pods needs {size_text(needed)}, but the disk has {size_text(free)}"
+            raise ResultsNotSaved(f"{problem}; {USE_SHARED_DIR}, or leave some out with --exclude-results")
 
     def _fetch(self, archive: PodArchive, pod: str, file: ResultFile, progress: Progress) -> None:
-        path = self._root / file.name
         self._forget(file.name)
         # Besides a missing file, these mean that one pod's file has the name of another's folder.
         with suppress(FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.unlink(missing_ok=True)
-            if file.kind == "link":
-                path.symlink_to(file.target)
-            else:
-                _download(archive.pieces(pod, file), file, path, progress)
-            self._remember(file, path.lstat())
-
-    def _remember(self, file: ResultFile, status: os.stat_result) -> ResultFile:
-        self._seen[file.name] = version(status)
-        self._copies[file.name] = file
-        return file
+            write(archive.pieces(pod, file), file, self.root, progress)
+            self._seen[file.name] = version((self.root / file.name).lstat())
+            self.copies[file.name] = file
 
     def _forget(self, name: str) -> None:
         self._seen.pop(name, None)
-        self._copies.pop(name, None)
+        self.copies.pop(name, None)
 
 
-def upload(
-    archive: PodArchive, kind: Kind, name: str, file: BinaryIO, status: os.stat_result, progress: Progress
-) -> ResultFile | None:
-    """Store an open file as it was when it had this status. Return None if it has been rewritten meanwhile."""
-    size = status.st_size
-    sha256 = ""
-
-    def pieces() -> Iterator[bytes]:
-        nonlocal sha256
-        digest = hashlib.sha256()
-        for piece in _pieces(file, size):
-            digest.update(piece)
-            progress.add(len(piece))
-            yield piece
-        sha256 = digest.hexdigest()
-
-    stored_as = archive.put(f"{kind}/{name}", pieces, size)
-    if _has_changed(file, status) and not (os.fstat(file.fileno()).st_size > size and _sha256(file, size) == sha256):
-        return None
-    return ResultFile(
-        kind,
-        name,
-        size,
-        sha256,
-        archive.index.attempt,
-        stored_as=stored_as,
-        modified=status.st_mtime_ns,
-        is_executable=bool(status.st_mode & stat.S_IXUSR),
-    )
-
-
-def _is_finished(
-    file: BinaryIO, name: str, status: os.stat_result, copy: ResultFile | None, open_files: OpenFiles
-) -> bool:
-    """Return False if a file may be half-written. `copy` is its last stored version."""
-    seconds = open_files.seconds_open(name, status)
-    if (is_whole := unfinished_files.is_whole(file, name, status.st_size)) is not None:
-        return is_whole and not _has_changed(file, status)
-    is_shorter = copy is not None and status.st_size < copy.size
-    if seconds is not None:
-        return seconds >= LOG_SECONDS and not is_shorter
-    if _has_changed(file, status):  # It is a log that grows, or its writer has closed it since.
-        return copy is None or _sha256(file, min(copy.size, status.st_size)) == copy.sha256
-    return not (is_shorter and status.st_size == 0)
-
-
-def _has_changed(file: BinaryIO, before: os.stat_result) -> bool:
-    now = os.fstat(file.fileno())
-    return (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns)
-
-
-def _pieces(file: BinaryIO, size: int) -> Iterator[bytes]:
-    return (os.pread(file.fileno(), min(PIECE, size - start), start) for start in range(0, size, PIECE))
-
-
-def _sha256(file: BinaryIO, size: int) -> str:
-    digest = hashlib.sha256()
-    for piece in _pieces(file, size):
-        digest.update(piece)
-    return digest.hexdigest()
-
-
-def _download(pieces: Iterator[bytes], file: ResultFile, path: Path, progress: Progress) -> None:
-    """Write a stored file. Raises FileNotFoundError if it is missing or damaged."""
+def write(pieces: Iterator[bytes], file: ResultFile, root: Path, progress: Progress) -> None:
+    """Write a stored file or link into a folder. Raises FileNotFoundError if it is missing or damaged."""
+    path = root / file.name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    if file.kind == "link":
+        path.symlink_to(file.target)
+        return
     digest = hashlib.sha256()
     try:
         with open(path, "xb", opener=partial(os.open, mode=0o777 if file.is_executable else 0o666)) as output:
@@ -263,7 +161,7 @@ def _download(pieces: Iterator[bytes], file: ResultFile, path: Path, progress: P
         os.utime(path, ns=(file.modified, file.modified))
 
 
-def _date_folders(root: Path, files: Mapping[str, ResultFile]) -> None:
+def date_folders(root: Path, files: Mapping[str, ResultFile]) -> None:
     """Give each folder the time of its newest file, because Trainer deletes its oldest checkpoints by that."""
     times: dict[str, int] = {}
     for name, file in files.items():
@@ -275,25 +173,7 @@ def _date_folders(root: Path, files: Mapping[str, ResultFile]) -> None:
                 os.utime(root / folder, ns=(modified, modified))
 
 
-def _batches(sizes: Mapping[str, int]) -> Iterator[list[str]]:
-    """Yield the names in batches of whole folders, because the files of one checkpoint belong together."""
-    folders: dict[str, list[str]] = {}
-    for name in sizes:
-        folders.setdefault(posixpath.dirname(name), []).append(name)
-    batch: list[str] = []
-    total = 0
-    for size, names in sorted((sum(sizes[name] for name in names), names) for names in folders.values()):
-        if batch and (len(batch) + len(names) > BATCH_FILES or total + size > BATCH_BYTES):
-            yield batch
-            batch = []
-            total = 0
-        batch += names
-        total += size
-    if batch:
-        yield batch
-
-
-def _for_each(transfer: Callable[[str], None], names: list[str], sizes: Mapping[str, int]) -> None:
+def for_each(transfer: Callable[[str], None], names: list[str], sizes: Mapping[str, int]) -> None:
     """Transfer small files in parallel, and large ones in turn, because each of those buffers several parts."""
     small = [name for name in names if sizes[name] <= PIECE]
     with ThreadPoolExecutor(THREADS) as threads:

@@ -70,9 +70,11 @@ class OperatorLink:
         """Return True if the operator has said that the training has finished."""
         return self._is_over
 
-    def report(self, ended: Exit | None = None, results: str = "") -> None:
+    def report(self, ended: Exit | None = None, results: str = "", details: str = "") -> None:
         """Report the end of the processes, which later reports repeat, or the state of their results."""
-        self._publish(Report(attempt=self._report.attempt, exit=ended or self._report.exit, results=results))
+        ended = ended or self._report.exit
+        details = details[: in_place.DETAILS_LENGTH]
+        self._publish(Report(attempt=self._report.attempt, exit=ended, results=results, results_details=details))
 
     def await_restart(self, is_terminating: Callable[[], bool]) -> Order | None:
         """Return the order to start the next attempt, or None if none comes."""

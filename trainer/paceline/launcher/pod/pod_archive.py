@@ -1,25 +1,26 @@
 """One pod's part of the stored results: its files and its index. `result_files` describes the layout."""
 
+import math
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
 from paceline import storage
-from paceline.launcher import result_files
+from paceline.launcher import half_stored, result_files
+from paceline.launcher.pod.file_history import FileHistory, Pass
 from paceline.launcher.pod.pod_messages import warn_about
-from paceline.launcher.result_files import Index, ResultFile, State
+from paceline.launcher.result_files import EARLIER, ROUNDS, Index, Listed, ResultFile, State
 from paceline.storage import Pieces
 from paceline_core.errors import PacelineError
 from paceline_core.launch import Launch, Role
 
 THREADS = 8  # For small files, whose transfers mostly wait.
 BATCH_FILES = 256
-Listed = tuple[str, ResultFile]  # A file, after the pod that lists it.
 
 
 class Superseded(PacelineError):
@@ -27,7 +28,7 @@ class Superseded(PacelineError):
 
 
 class PodArchive:
-    """The stored results of one pod in one attempt. After `open` and `begin`, change its dicts and `commit`.
+    """The stored results of one pod in one attempt. After `open` and `begin`, change its history and `commit`.
 
     Nothing that the stored index lists is changed or removed before the next commit, so a pod may die at any time.
     Methods raise OSError or a PacelineError.
@@ -41,32 +42,35 @@ class PodArchive:
         self._token = secrets.token_hex(16).encode()
         self._paths = set[str]()  # All that may exist in the pod's folder.
         self.index = empty_index(launch)  # Without its files.
-        self.files: dict[str, ResultFile] = {}
+        self.history = FileHistory()
         self.weights: dict[str, ResultFile] = {}
+        self.staged: dict[str, tuple[int, ResultFile]] = {}  # Uploads that are not listed yet, with their versions.
 
     def open(self, resumes: bool) -> tuple[str, dict[str, Listed]]:
-        """Take over from the predecessor. Return the run's ID, and the files that a worker starts with.
-
-        All pods of an attempt get the same files: those of the latest attempt that wrote each name, and then those of
-        the lowest ordinal. A replacement within an attempt also gets what its predecessor wrote since.
-        """
+        """Take over from the predecessor. Return the UID of the run's first training, and the files to start with."""
         launch = self._launch
         self._store.write(f"{self._folder}.writer", self._token)  # This also tests the write access.
         earlier = result_files.begin_run(self._store, self._uid, resumes).earlier
-        merged: dict[str, Listed] = {}
-        for pod, index in result_files.indexes(self._store, self._uid):
-            is_current = index.training_id == launch.training_id
-            attempt = max(self.index.attempt, index.attempt + (not is_current))
-            self.index = replace(self.index, attempt=attempt, starts_clean=self.index.starts_clean | index.starts_clean)
-            if pod == launch.name:
-                self._continue(index, is_current)
-            for file in index.written if launch.role is Role.WORKER else ():
-                is_too_new = is_current and pod != launch.name and file.attempt == index.attempt
-                is_restored = not (file.is_set_aside or is_too_new)
-                if is_restored and (file.name not in merged or _rank(file) > _rank(merged[file.name][1])):
-                    merged[file.name] = pod, file
+        indexes = self.indexes()
+        attempts = (each.attempt + (each.training_id != launch.training_id) for each in indexes.values())
+        self.index = replace(
+            self.index,
+            attempt=max(attempts, default=0),
+            cuts=half_stored.cuts(indexes, launch.training_id),
+            starts_clean=any(each.starts_clean for each in indexes.values()),
+            refused=tuple(sorted({path for each in indexes.values() for path in each.refused})),
+            refused_in=max((each.refused_in for each in indexes.values()), default=-1),
+        )
+        self.history = FileHistory(self.index.attempt)
+        if launch.name in indexes:
+            self._continue(indexes[launch.name])
+        merged = half_stored.restored(indexes, self.index, launch.name) if launch.role is Role.WORKER else {}
         self._give_way(merged)
-        return (earlier[-1] if earlier else self._uid).replace("-", ""), {} if self.index.starts_clean else merged
+        return (earlier[-1] if earlier else self._uid), merged
+
+    def indexes(self) -> dict[str, Index]:
+        """Read the index of every pod."""
+        return dict(result_files.indexes(self._store, self._uid))
 
     def begin(self) -> None:
         """Record that the script starts, and remove what a predecessor had uploaded but not listed."""
@@ -85,7 +89,7 @@ class PodArchive:
                 return ""
             except (FileExistsError, IsADirectoryError, NotADirectoryError):
                 pass  # The script has replaced a file with a folder, or the reverse.
-        path = f"versions/{secrets.token_hex(8)}"
+        path = _version_path()
         self._put(path, pieces, size)
         return path
 
@@ -94,16 +98,41 @@ class PodArchive:
         if self._store.read(f"{self._folder}.writer") not in (self._token, None):
             raise Superseded(f"a newer {self._launch.name} has started")
 
-    def commit(self, state: State) -> None:
-        """Write the index, and then remove the stored files that it does not list."""
+    def next_round(self) -> int:
+        """Return the round of a pass that begins now. A pass with a higher one begins later, on any pod's clock."""
+        return 1 + max((number for number, _ in self._rounds()), default=0)
+
+    def finish_round(self, number: int) -> float:
+        """Record that this pod has stored all it found in a round. Return the round that all others have finished."""
+        if self.index.workers == 1:
+            return math.inf
+        pod = self._launch.name
+        rounds = self._rounds()
+        self._store.write(f"{self._uid}/{ROUNDS}/{pod}.{number}", b"")
+        self._store.remove([f"{self._uid}/{ROUNDS}/{pod}.{old}" for old, owner in rounds if owner == pod])
+        finished = {owner: newest for newest, owner in rounds}
+        return min(finished.get(other, 0) for other in self.index.pods[: self.index.workers] if other != pod)
+
+    def commit(self, state: State, unfinished: Collection[str] | None = None) -> None:
+        """Write the index, with the folders that await an upload, and then remove the files that it does not list."""
         self.check_current()
-        files = tuple(file for file in (*self.files.values(), *self.weights.values()) if file.has_contents)
-        others = tuple(file for file in self.files.values() if not file.has_contents)
+        history = self.history
+        history.prune(has_succeeded=False)
+        files = tuple(file for file in (*history.files.values(), *self.weights.values()) if file.has_contents)
+        others = tuple(file for file in history.files.values() if not file.has_contents)
+        recent = tuple(tuple(each.changes) for each in history.passes if each.changes)
         is_settled = state is State.SUCCEEDED and not any(file.stored_as or file.uid for file in files)
-        self.index = replace(self.index, format=1 if is_settled else 2, state=state, time=int(time.time()))
-        pieces = partial(result_files.index_pieces, replace(self.index, files=files, others=others))
+        self.index = replace(
+            self.index,
+            format=1 if is_settled else 2,
+            state=state,
+            time=int(time.time()),
+            unfinished=self.index.unfinished if unfinished is None else tuple(sorted(unfinished)),
+        )
+        pieces = partial(result_files.index_pieces, replace(self.index, files=files, others=others, recent=recent))
         self._store.put(f"{self._folder}.json", pieces, sum(map(len, pieces())))
-        unlisted = self._paths.difference(file.own_path for file in files if not file.uid)
+        needed = chain(history.versions(), self.weights.values(), (file for _, file in self.staged.values()))
+        unlisted = self._paths.difference(file.own_path for file in needed if not file.uid)
         self._store.remove([f"{self._folder}/{path}" for path in unlisted])
         self._paths -= unlisted
 
@@ -112,51 +141,83 @@ class PodArchive:
         self._store.write(result_files.LATEST, self._uid.encode())
 
     def settle(self) -> None:
-        """Give all committed files their usual paths, where programs that read the storage expect them."""
-        for listed in (self.files, self.weights):
+        """After a success, drop the earlier versions, and give all files their usual paths for other programs."""
+        history = self.history
+        history.prune(has_succeeded=True)
+        own = half_stored.key(self._launch.name, self.index)
+        if any(history.changes()) and own not in half_stored.cuts(self.indexes()):
+            history.passes.clear()  # Otherwise another pod is still storing its part of the last save.
+        wanted = {f"files/{name}" for name, file in history.files.items() if file.stored_as or file.uid}
+        in_the_way = {file.own_path: file for file in history.versions() if not file.uid and file.own_path in wanted}
+        history.relocate({path: self._moved(file, _version_path()).own_path for path, file in in_the_way.items()})
+        self.commit(State.SUCCEEDED)
+        if self.index.format == 1:
+            return
+        for listed in (history.files, self.weights):
             moved = iter([file for file in listed.values() if file.stored_as or file.uid])
             while batch := list(islice(moved, BATCH_FILES)):
-                with ThreadPoolExecutor(THREADS) as threads:
-                    copied = list(threads.map(self._copy, batch))
-                for file, is_copied in zip(batch, copied, strict=True):
-                    pieces = partial(self.pieces, self._launch.name, file)
-                    path = "" if is_copied else self.put(f"{file.kind}/{file.name}", pieces, file.size)
-                    listed[file.name] = replace(file, uid="", stored_as=path)
-        self.commit(self.index.state)
+                # A large file may have to pass through this process, which buffers several of its parts.
+                with ThreadPoolExecutor(1 if any(file.size > storage.PIECE for file in batch) else THREADS) as threads:
+                    listed.update((file.name, file) for file in threads.map(self._moved, batch))
+        self.commit(State.SUCCEEDED)
 
-    def _copy(self, file: ResultFile) -> bool:
-        usual = f"{file.kind}/{file.name}"
+    def _moved(self, file: ResultFile, path: str = "") -> ResultFile:
+        """Copy a stored file to this path, or to its usual one."""
+        target = path or f"{file.kind}/{file.name}"
         source = file.path(self._uid, self._launch.name)
-        if usual in self._paths or not self._store.copy(source, f"{self._folder}/{usual}"):
-            return False
-        self._paths.add(usual)
-        return True
+        if target not in self._paths and self._store.copy(source, f"{self._folder}/{target}"):
+            self._paths.add(target)
+        else:
+            path = self.put(target, partial(self.pieces, self._launch.name, file), file.size) or path
+        return replace(file, uid="", stored_as=path)
 
     def _put(self, path: str, pieces: Pieces, size: int) -> None:
         self._store.put(f"{self._folder}/{path}", pieces, size)
         self._paths.add(path)
 
-    def _continue(self, index: Index, is_current: bool) -> None:
-        """Adopt the predecessor's index. Weights belong to one attempt."""
-        self.files = {file.name: file for file in index.written}
-        self.weights = {file.name: file for file in index.files if file.kind == "weights" and is_current}
+    def _rounds(self) -> list[tuple[int, str]]:
+        names = self._store.names(f"{self._uid}/{ROUNDS}") if self.index.workers > 1 else []
+        parts = (name.rpartition(".") for name in names)
+        return sorted((int(number), pod) for pod, _, number in parts if number.isdecimal())
+
+    def _continue(self, index: Index) -> None:
+        """Adopt the predecessor's index. Weights and recent changes belong to one attempt."""
+        cut = self.index.cuts.get(half_stored.key(self._launch.name, index))
+        history = self.history
+        history.files = half_stored.files_at(index, cut)
+        undone = [file for file in index.written if file.has_contents and history.files.get(file.name) != file]
+        for file in undone:
+            history.keep(file, "-incomplete")
+        text = (
+            f"the last save was not stored whole, so these files are set aside in {EARLIER}{index.attempt}-incomplete"
+        )
+        warn_about(text, [file.name for file in undone])
         was_lost = index.state is State.RUNNING and self._launch.role is Role.WORKER
+        if was_lost:
+            history.keep_replaced(islice(chain.from_iterable(index.recent), cut))
+        if index.training_id == self._launch.training_id:
+            self.weights = {file.name: file for file in index.files if file.kind == "weights"}
+            history.passes = [Pass(self.next_round() + 1, list(changes)) for changes in index.recent]
         self.index = replace(self.index, has_gap=index.has_gap or was_lost)
 
-    def _give_way(self, merged: dict[str, Listed]) -> None:
-        """Drop the files that a later attempt has replaced, and set aside those that lose to another pod's."""
+    def _give_way(self, merged: Mapping[str, Listed]) -> None:
+        """Set aside this pod's files that the script does not start with."""
         pod = self._launch.name
-        set_aside = []
-        for name, (owner, chosen) in merged.items():
-            own = self.files.get(name)
-            if own is None or owner == pod:
+        files = self.history.files
+        rivals = []
+        for name, own in list(files.items()):
+            owner, chosen = merged.get(name, ("", None))
+            if owner == pod or own.is_set_aside:
                 continue
-            del self.files[name]
-            if own.has_contents and own.attempt == chosen.attempt and own.sha256 != chosen.sha256:
-                aside = f"{pod}/attempt-{own.attempt}/{name}"
-                self.files[aside] = replace(own, name=aside, stored_as=own.own_path, is_set_aside=True)
-                set_aside.append(aside)
-        warn_about("all pods restart with the first one's version of a file; the others' are kept as", set_aside)
+            del files[name]
+            if not own.has_contents or (chosen is not None and own.sha256 == chosen.sha256):
+                continue
+            if chosen is None or own.attempt != chosen.attempt:
+                self.history.keep(own, is_permanent=self.index.refuses(name))
+            else:
+                rivals.append(f"{pod}/attempt-{own.attempt}/{name}")
+                files[rivals[-1]] = replace(own, name=rivals[-1], stored_as=own.own_path, is_set_aside=True)
+        warn_about("all pods restart with the first one's version of a file; the others' are kept as", rivals)
 
 
 def empty_index(launch: Launch) -> Index:
@@ -165,5 +226,5 @@ def empty_index(launch: Launch) -> Index:
     return Index(workers=launch.spec.workers.replicas, servers=servers, files=(), training_id=launch.training_id)
 
 
-def _rank(file: ResultFile) -> tuple[int, bool]:
-    return file.attempt, file.kind != "deleted"
+def _version_path() -> str:
+    return f"versions/{secrets.token_hex(8)}"

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from paceline.terminal import script_warnings
 from paceline.terminal.text import size_text
 
+USE_SHARED_DIR = "submit with --storage pvc://CLAIM --shared-dir FOLDER, so that all pods write to one disk"
 NAMES_SHOWN = 5
 PROGRESS_SECONDS = 15.0
 

@@ -1,22 +1,25 @@
 """Keep a pod's results: its final weights, and the files that the script writes into its working directory."""
 
 import errno
-import os
-import re
+import math
+import shutil
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from paceline.launcher.pod import file_sync, working_directory
+from paceline.launcher.pod import refused_files, shared_folders, upload_pass, working_directory
 from paceline.launcher.pod.background_sync import BackgroundSync, checkpoint_step
+from paceline.launcher.pod.backlog import Backlog
+from paceline.launcher.pod.captured_files import Captured
 from paceline.launcher.pod.file_sync import FileSync
 from paceline.launcher.pod.held_files import POLL_SECONDS, HeldFiles, Source
 from paceline.launcher.pod.pod_archive import PodArchive, Superseded, empty_index
 from paceline.launcher.pod.pod_messages import Progress, say, warn
 from paceline.launcher.pod.unfinished_files import OpenFiles
+from paceline.launcher.pod.upload_pass import UploadPass
 from paceline.launcher.pod.working_directory import WorkingDirectory, version
 from paceline.launcher.result_files import Kind, State
 from paceline.model import weight_files
@@ -28,8 +31,6 @@ from paceline_core.results_policy import Outcome, Results
 
 RETRY_PAUSE_SECONDS = 15.0
 REFUSED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR)  # A restart would not cure these.
-# Python's error, and that of Hugging Face's example scripts.
-FILES_IN_THE_WAY = re.compile(r"FileExistsError|already exists and is not empty")
 
 
 class PodResults:
@@ -96,7 +97,7 @@ class PodResults:
 class StoredResults(PodResults):
     """The results of a pod with storage. The main thread calls `begin` before each attempt, and `save` after it.
 
-    `on_retry` is called if the last upload fails and is retried.
+    `on_change` gets the state of the results and its details when they change between those calls, from any thread.
     """
 
     _archive: PodArchive
@@ -108,14 +109,17 @@ class StoredResults(PodResults):
         directory: WorkingDirectory | None,
         resumes: bool,
         is_terminating: Callable[[], bool],
-        on_retry: Callable[[], None],
+        on_change: Callable[[str, str], None],
     ) -> None:
         super().__init__(launch, directory)
         self._resumes = resumes
         self._is_terminating = is_terminating
-        self._on_retry = on_retry
+        self._on_change = on_change
         self._background: BackgroundSync | None = None
-        self._needs_commit = False
+        self._backlog = Backlog(launch.timeouts.results_interval)
+        self._reported = ""
+        self._shared: tuple[str, ...] = ()
+        self._advice_due = time.monotonic() if launch.ordinal == 0 else math.inf
         self._is_latest = False
 
     def begin(self, launch: Launch) -> dict[str, str]:
@@ -123,7 +127,7 @@ class StoredResults(PodResults):
         super().begin(launch)
         try:
             archive = self._archive = PodArchive(launch, str(launch.results))
-            run_id, merged = archive.open(self._resumes)
+            run, merged = archive.open(self._resumes)
         except (StoreRefused, OSError) as error:
             if isinstance(error, OSError) and error.errno not in REFUSED:
                 raise
@@ -134,32 +138,63 @@ class StoredResults(PodResults):
         else:
             if archive.index.has_gap:
                 warn(f"an earlier pod of {launch.name} ended before it had stored its last changes, if it had any")
+            self._shared = shared_folders.claim(self._results_folder, run, self._sync.root)
+            prefixes = tuple(f"{folder}/" for folder in self._shared)
+            for name in [name for name in merged if name.startswith(prefixes)]:  # The client has copied them there.
+                del merged[name]
+                archive.history.files.pop(name, None)
             self._sync.restore(archive, merged)
         del merged  # It is as large as the listing that is read next.
         archive.begin()
+        if self._has_shared_files():
+            self._mark_latest()
         if self._directory is not None:
             self._open_files = OpenFiles(self._directory.path)
-            self._background = BackgroundSync(launch, self._open_files, self.store_changes, self._is_terminating)
-        return {RUN_ID: run_id}
+            self._backlog = Backlog(launch.timeouts.results_interval)
+            self._reported = ""
+            self._background = BackgroundSync(launch, self._open_files, self, self._is_terminating)
+        return {RUN_ID: run.replace("-", "")}
 
-    def store_changes(self, most_bytes: float) -> None:
-        """Store what the running script has changed. Raises OSError or a PacelineError."""
+    def store_changes(self, most_bytes: float) -> bool:
+        """Store what the running script has changed. Return False if a file has to wait for its writer."""
+        try:
+            is_complete = self._pass(State.RUNNING).run(most_bytes)
+            self._mark_latest()
+            self._advise()
+        except Exception as error:  # The last pass raises it again if it lasts.
+            self._backlog.error = getattr(error, "strerror", None) or str(error)
+            with suppress(OSError):
+                self._backlog.begin_pass(self._sync.changes()[0] if self._sync else ())
+            return True
+        return is_complete
+
+    def has_new_save(self) -> bool:
+        """Return True if there is a new file, or one that has changed without growing."""
         assert self._sync is not None, "only a working directory is stored in the background"
-        has_failed = self._needs_commit
-        self._needs_commit = True
-        if self._sync.store(self._archive, self._open_files, State.RUNNING, most_bytes) or has_failed:
-            self._archive.commit(State.RUNNING)
-        self._needs_commit = False
-        self._mark_latest()
+        copies = self._sync.copies
+        with suppress(OSError):  # The next pass reports it.
+            changed = (each for each in self._sync.changes()[0].items() if not self._backlog.has(each[0]))
+            return any(name not in copies or status.st_size <= copies[name].size for name, status in changed)
+        return False
+
+    def report(self) -> None:
+        """Tell the operator and the log if the storage is behind, or if the script has started without some files."""
+        behind = self._backlog.describe()
+        text = behind or refused_files.describe(self._archive.index)
+        self._on_change(Outcome.BEHIND if behind else Outcome.WITHHELD if text else "", text)
+        if text and text != self._reported:
+            say(f"\npaceline: {self._launch.name} {text}")
+        self._reported = text
 
     def save(self, state: State, was_killed: bool = False, message: str = "") -> Outcome:
         """Store the rest, once all processes have ended with this termination message. Raises ResultsNotSaved."""
         if self._background is not None:
             self._open_files.end(was_killed)
             self._background.close()
-        if state is State.FAILED and self._sync and self._sync.has_restored and FILES_IN_THE_WAY.search(message):
-            self._archive.index = replace(self._archive.index, starts_clean=True)
-            warn("the script fails beside its earlier files, so restarts begin without them; they stay in the storage")
+        if state is State.FAILED and (sync := self._sync):
+            self._archive.index = refused_files.after_failure(
+                self._archive.index, message, sync.restored, str(sync.root)
+            )
         try:
             self._store_with_retries(state)
         except (PacelineError, OSError) as error:
@@ -192,21 +227,27 @@ class StoredResults(PodResults):
                 time.sleep(POLL_SECONDS)
 
     def _offer(self, state: State) -> None:
-        uploaded: list[Source] = [("files", name) for name in self._archive.files if self._sync]
+        uploaded: list[Source] = [("files", name) for name in self._archive.history.files if self._sync]
         with suppress(OSError):
             self._held.offer(replace(self._archive.index, state=state), dict.fromkeys([*self._unsaved(), *uploaded]))
-        self._on_retry()
+        self._on_change(Outcome.RETRYING, "")
 
     def _store_rest(self, state: State) -> None:
         archive = self._archive
         self._store_weights()
-        if self._sync is not None:
-            self._sync.store(archive, self._open_files, state)
-        archive.commit(state)
+        if self._sync is None:
+            archive.commit(state)
+        else:
+            self._pass(state).run()
         # A training that ended at its start must not hide the results of the one before it.
-        if state is State.SUCCEEDED or archive.files or checkpoint_step(self._launch):
+        if (
+            state is State.SUCCEEDED
+            or archive.history.files
+            or checkpoint_step(self._launch)
+            or self._has_shared_files()
+        ):
             self._mark_latest()
-        if state is State.SUCCEEDED and archive.index.format != 1:
+        if state is State.SUCCEEDED:
             try:
                 archive.settle()
             except (PacelineError, OSError) as error:
@@ -220,16 +261,38 @@ class StoredResults(PodResults):
         progress = Progress("storing the final weights", sizes)
         for name in sizes:
             archive.check_current()
-            with (self._weights_folder / name).open("rb") as source:
-                file = file_sync.upload(archive, "weights", name, source, os.fstat(source.fileno()), progress)
+            with closing(Captured.of((self._weights_folder / name).resolve())) as captured:
+                file = upload_pass.upload(archive, "weights", name, captured, progress)
             if file is None:
                 raise OSError(f"{name} changed during its upload")
             archive.weights[name] = file
 
+    def _pass(self, state: State) -> UploadPass:
+        assert self._sync is not None, "only a working directory has passes"
+        return UploadPass(self._sync, self._archive, self._backlog, self._open_files, self._scratch, state)
+
+    @property
+    def _results_folder(self) -> str:
+        return str(self._launch.results).rpartition("/")[0]
+
+    def _has_shared_files(self) -> bool:
+        return bool(self._shared) and any(shared_folders.sizes(self._results_folder))
+
+    def _advise(self) -> None:
+        """Recommend a shared folder once, if copying does not suit the script. This reads every pod's index."""
+        spec = self._launch.spec
+        if self._sync is None or time.monotonic() < self._advice_due:
+            return
+        self._advice_due = time.monotonic() + spec.workers.replicas
+        room = shutil.disk_usage(self._sync.root).free + sum(file.size for file in self._sync.copies.values())
+        if advice := shared_folders.advice(self._archive.indexes(), room, spec.run_policy.start_timeout_seconds):
+            warn(advice)
+            self._advice_due = math.inf
+
     def _mark_latest(self) -> None:
         # Pods without files leave it to the first, because stores limit the rate of writes to one object.
         is_first = self._launch.role is Role.WORKER and self._launch.ordinal == 0
-        if not self._is_latest and (is_first or self._archive.files):
+        if not self._is_latest and (is_first or self._archive.history.files):
             self._archive.mark_latest()
             self._is_latest = True
 
@@ -240,7 +303,7 @@ def policy_of(environment: Mapping[str, str]) -> Results:
 
 
 def of_pod(
-    launch: Launch, policy: Results, is_terminating: Callable[[], bool], on_retry: Callable[[], None]
+    launch: Launch, policy: Results, is_terminating: Callable[[], bool], on_change: Callable[[str, str], None]
 ) -> PodResults | None:
     """Return the results of the pod with this launch, or None if it has none to keep. Raises UsageError."""
     if launch.results is None or launch.role is Role.COORDINATOR:
@@ -255,4 +318,4 @@ def of_pod(
         return PodResults(launch, directory)
     checkpoints = launch.spec.checkpoint
     resumes = policy.resume or (checkpoints is not None and checkpoints.resume is Resume.AUTO)
-    return StoredResults(launch, directory, resumes, is_terminating, on_retry)
+    return StoredResults(launch, directory, resumes, is_terminating, on_change)

@@ -13,6 +13,7 @@ import os
 import resource
 import signal
 import sys
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -102,6 +103,8 @@ class Supervisor:
         self._results: PodResults | None = None  # From the first attempt on.
         self._outcome = ""
         self._is_preparing = False
+        self._is_running = False
+        self._reporting = threading.Lock()  # Keeps a background thread's report from following the processes' end.
         self._began = time.time_ns() - TICK_NANOSECONDS
         self._shared_memory = leftovers.SharedMemory(self._environment.get(in_place.SHARED_MEMORY))
         self._oom_kills = leftovers.oom_kills()
@@ -158,7 +161,10 @@ class Supervisor:
             return self._save(AttemptEnd(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE), "")
         if report:
             report.start()
+        self._is_running = True
         code = processes.wait(self._link.grace_to_stop if self._link else lambda: None)
+        with self._reporting:
+            self._is_running = False
         output.drain()
         was_terminated = self._is_terminating or processes.was_ordered
         if code and self._results and self._link:  # Only the operator knows whether this failure is the last.
@@ -199,7 +205,7 @@ class Supervisor:
                 launch,
                 pod_results.policy_of(self._environment),
                 is_terminating=lambda: self._is_terminating,
-                on_retry=lambda: self._report_results(Outcome.RETRYING),
+                on_change=self._report_progress,
             )
             return self._results.begin(launch) if self._results else {}
         finally:
@@ -239,6 +245,11 @@ class Supervisor:
         self._outcome = outcome
         if self._link:
             self._link.report(results=outcome)
+
+    def _report_progress(self, outcome: str, details: str) -> None:
+        with self._reporting:
+            if self._link and (self._is_running or outcome == Outcome.RETRYING):
+                self._link.report(results=outcome, details=details)
 
     def _would_start_apart(self) -> bool:
         """Return True if the script may resume from a file of its own that the other pods lack."""

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickletools
 import stat
 import threading
 import time
@@ -15,7 +16,7 @@ LOG_SECONDS = 60.0  # A file that stays open for longer is a log or a database, 
 EXIT_SECONDS = 20.0  # The processes of a pod end within this time of each other.
 TICK_NANOSECONDS = 20_000_000  # File times advance in steps of up to 10 ms.
 ZIP = b"PK\x03\x04"  # The start of what torch.save and numpy.savez write.
-HEADER_BYTES = 16 << 20  # The largest safetensors header that is parsed.
+HEADER_BYTES = 16 << 20  # The largest safetensors header or list of tensors that is parsed.
 
 
 def is_whole(file: BinaryIO, name: str, size: int) -> bool | None:
@@ -23,7 +24,7 @@ def is_whole(file: BinaryIO, name: str, size: int) -> bool | None:
     file.seek(0)
     start = file.read(9)
     if start.startswith(ZIP):
-        return zipfile.is_zipfile(file)
+        return zipfile.is_zipfile(file) and _has_all_tensors(file)
     length = int.from_bytes(start[:8], "little")
     if not name.endswith(".safetensors") or start[8:] != b"{" or length > HEADER_BYTES:
         return None
@@ -34,6 +35,26 @@ def is_whole(file: BinaryIO, name: str, size: int) -> bool | None:
         return bool(size >= 8 + length + max(ends, default=0))
     except (ValueError, LookupError, TypeError):
         return False
+
+
+def _has_all_tensors(file: BinaryIO) -> bool:
+    """Return False for an archive that torch.save has closed after an exception. This unpickles nothing."""
+    try:
+        with zipfile.ZipFile(file) as archive:
+            records = {each.filename.partition("/")[2]: each for each in archive.infolist()}
+            if "data.pkl" not in records:
+                return records.keys() != {"version", ".data/serialization_id", *records.keys() & {"byteorder"}}
+            pickled = archive.read(records["data.pkl"]) if records["data.pkl"].file_size <= HEADER_BYTES else b"."
+        key = ""
+        for operation, value, _ in pickletools.genops(pickled):
+            # A tensor's storage is a tuple, whose only string of digits is the name of its record.
+            if operation.name == "MARK" or (isinstance(value, str) and value.isdecimal()):
+                key = value or ""
+            elif operation.name == "BINPERSID" and key and f"data/{key}" not in records:
+                return False
+    except (zipfile.BadZipFile, ValueError, RuntimeError, EOFError):
+        pass  # torch has not written this, or has written it without checksums.
+    return True
 
 
 class OpenFiles:
