@@ -107,6 +107,7 @@ PINNED = f"[tool.uv.sources]\nour_lib = {{index = 'own'}}\n[[tool.uv.index]]\n{I
         (PINNED, "https://me:token@pypi.example/simple", []),
         (PINNED.replace("pypi.example", "download.pytorch.org"), "", []),
         (f"[[tool.uv.index]]\n{INDEX}", "", ["our-lib", "tiny"]),
+        ("[tool.uv.pip]\nindex-url = 'https://own.example/simple'", "", ["our-lib", "tiny"]),
         (f"[[tool.pdm.source]]\n{INDEX}", "", ["our-lib", "tiny"]),
         (f"[[tool.poetry.source]]\n{INDEX}priority = 'explicit'", "", []),
     ],

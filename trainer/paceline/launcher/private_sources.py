@@ -61,9 +61,10 @@ def _address(url: str) -> str:
 
 def _indexes(tool: Table) -> Iterator[Table]:
     uv = tool.get("uv", {})
-    yield from uv.get("index", ())
-    urls = (uv.get("index-url"), *uv.get("extra-index-url", ()), *uv.get("find-links", ()))
-    yield from ({"url": url} for url in urls if url)
+    for table in (uv, uv.get("pip", {})):
+        yield from table.get("index", ())
+        urls = (table.get("index-url"), *table.get("extra-index-url", ()), *table.get("find-links", ()))
+        yield from ({"url": url} for url in urls if url)
     for manager in ("poetry", "pdm"):
         yield from tool.get(manager, {}).get("source", ())
 
