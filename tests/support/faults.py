@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.checkpoint.storage import checkpoint_folder
+from tests.support import checkpoint_folder
 from tests.support.trainer.restarts import process_of
 
 SIGNALS = {"kill": 3, "stop": 1, "end": 1}  # how often each kind is drawn, beside the others

@@ -108,7 +108,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("launcher/pod/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
     ("launcher/pod/pod_report.py", "self._save_until_exit"),
     ("launcher/local/background_output.py", "self._forward"),  # in test_output.py
-    ("checkpoint/storage/daemon_threads.py", "answer"),  # in test_object_store.py
+    ("storage/daemon_threads.py", "answer"),  # in test_object_store.py
     ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("control/membership.py", "self._await_end"),
     ("control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py

@@ -5,7 +5,7 @@ PacelineError
 ├── LaunchError          the process's environment was not set up by Paceline
 ├── UsageError           the script uses the API in a way that cannot work
 │   ├── ModelMismatch    this worker's model or optimizer differs from the other workers'
-│   └── StoreRefused     an object store refused a request: no such bucket, no permission or no credentials
+│   └── StoreRefused     a store refused a request: no such bucket, no permission or no credentials
 ├── GpuMissing           the pod was given a GPU, but PyTorch sees none
 ├── WeightsDiffer        the workers' weights have drifted apart
 ├── NotFinite            the training failed because a gradient, a loss or the weights are not finite
@@ -16,7 +16,7 @@ PacelineError
 │   ├── PlaceTaken       the others continued without this process, so it is replaced
 │   ├── RingMadeAnew     a ring was abandoned while it was forming; its workers form a new one
 │   ├── Unreachable      no process of this training answers at an address
-│   └── StoreUnreachable an object store does not answer, so its contents are unknown
+│   └── StoreUnreachable a store does not answer, so its contents are unknown
 ├── ProcessStopped       a process stayed stopped (SIGSTOP) and was killed
 ├── WorkerHung           a worker made no progress for gradients.timeoutSeconds
 ├── ReplayError          a recorded run does not match this one
@@ -56,7 +56,7 @@ class ModelMismatch(UsageError):
 
 
 class StoreRefused(UsageError):
-    """An object store refused a request, and retrying would not help."""
+    """An object store or a volume refused a request, and retrying would not help."""
 
 
 class GpuMissing(PacelineError):
@@ -112,7 +112,7 @@ class Unreachable(PeerLost):
 
 
 class StoreUnreachable(PeerLost):
-    """An object store does not answer, even after retries, so its contents are unknown."""
+    """An object store or a volume does not answer, even after retries, so its contents are unknown."""
 
 
 class ReplayError(PacelineError):

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.checkpoint.manifest import Manifest
-from paceline.checkpoint.storage import checkpoint_folder
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run, command, environment, eventually, manifest, write
 from tests.support.seeds import chosen_seed
 

@@ -19,14 +19,14 @@ from hypothesis import strategies as st
 from paceline.checkpoint import manifest
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.restore import Restored
-from paceline.checkpoint.storage import checkpoint_folder, lookup
-from paceline.checkpoint.storage.bucket import ObjectFolder
+from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.checkpoint.storage.object_store import ObjectStore
 from paceline.files import bounded_reading
 from paceline.files.content import Content
 from paceline.model import state_values
+from paceline.storage.folder_store import FolderStore
+from paceline.storage.object_store import ObjectStore
 from paceline_core.errors import CheckpointDamaged, CheckpointSkipped, SpecError
 from paceline_core.launch import NEWEST, Role
 from tests.support.inprocess import launch
@@ -55,7 +55,7 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     server: S3Server = request.getfixturevalue("s3_server")
     for name, value in server.environment().items():
         monkeypatch.setenv(name, value)
-    return Kept(ObjectFolder(f"s3://{server.bucket()}/some/where/digits"), 3, server.folder)
+    return Kept(CheckpointLocation(f"s3://{server.bucket()}/some/where/digits"), 3, server.folder)
 
 
 def test_newest_checkpoint_is_found_and_read(kept: Kept) -> None:
@@ -212,21 +212,21 @@ def test_prune_continues_after_failed_removal(tmp_path: Path, monkeypatch: pytes
     for step in range(5):
         saved(Folder(tmp_path), step)
 
-    def removes(path: Path, removes: Any = checkpoint_folder._remove) -> None:
-        if path.name.endswith("1"):
-            raise PermissionError(13, "Permission denied", str(path))
-        removes(path)
+    def clear(store: FolderStore, first: str, real: Any = FolderStore.clear) -> None:
+        if store.url.endswith("1"):
+            raise PermissionError(13, "Permission denied", store.url)
+        real(store, first)
 
-    monkeypatch.setattr(checkpoint_folder, "_remove", removes)
+    monkeypatch.setattr(FolderStore, "clear", clear)
     with pytest.raises(PermissionError):
         Folder(tmp_path).prune(2)
     assert {path.name[-1] for path in tmp_path.iterdir()} == {"1", "3", "4"}
 
 
-def test_removing_missing_objects_succeeds(tmp_path: Path) -> None:
+def test_removing_missing_objects_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Like GCS and Azure, the local store raises an error for a missing object."""
+    monkeypatch.setattr("paceline.storage.object_store._opened", lambda _: obstore.store.LocalStore(tmp_path))
     store = ObjectStore("s3://bucket")
-    store._store = obstore.store.LocalStore(tmp_path)
     for name in ("a", "b", "c"):
         (tmp_path / name).touch()
     store.remove(["gone"])

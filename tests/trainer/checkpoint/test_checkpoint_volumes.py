@@ -15,7 +15,7 @@ from paceline.checkpoint.commit import Completion
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.record import CheckpointRecord
-from paceline.checkpoint.storage import checkpoint_folder, lookup, visibility
+from paceline.checkpoint.storage import lookup, visibility
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.cli import commands
 from paceline.files.content import Content
@@ -23,6 +23,7 @@ from paceline.telemetry import metrics
 from paceline_core.errors import UsageError
 from paceline_core.launch import NEWEST, Role
 from paceline_core.spec import Level
+from tests.support import checkpoint_folder
 from tests.support.inprocess import Served, launch
 from tests.support.runs import Run, eventually
 from tests.support.together import saved, together

@@ -9,9 +9,9 @@ from safetensors.torch import load_file
 
 from paceline import cli
 from paceline.backends.parameter_server.server.sequencer import COLUMNS
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.cli import commands
 from paceline.launcher.local.preflight import ARRIVALS
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run
 from tests.support.trainer.checkpoints import (
     CHECKPOINT,

@@ -22,7 +22,6 @@ from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_writer import PartWriter
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.cli import commands
 from paceline.model import optimizers
@@ -32,6 +31,7 @@ from paceline.transport.messages import plain
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
+from tests.support import checkpoint_folder
 from tests.support.inprocess import ID
 
 BUCKET_MIB = 0.005

@@ -14,8 +14,9 @@ from paceline import cli
 from paceline.checkpoint import commit, manifest, part_writer
 from paceline.checkpoint.manifest import CheckpointTooNew, Manifest
 from paceline.checkpoint.resume_point import ResumePoint
-from paceline.checkpoint.storage import lookup, object_store
+from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.storage import object_store
 from paceline_core import restart_policy
 from paceline_core.errors import CheckpointDamaged, UsageError
 from paceline_core.launch import NEWEST, Launch, Role

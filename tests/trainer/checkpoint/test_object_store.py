@@ -16,11 +16,12 @@ from paceline import cli
 from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.resume_point import ResumePoint
-from paceline.checkpoint.storage import lookup, object_store, store_errors
-from paceline.checkpoint.storage.bucket import ObjectFolder
-from paceline.checkpoint.storage.object_store import ObjectStore
+from paceline.checkpoint.storage import lookup
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.cli import commands
 from paceline.files.content import Content
+from paceline.storage import object_store, store_errors
+from paceline.storage.object_store import ObjectStore
 from paceline.telemetry import failure
 from paceline_core.errors import CheckpointDamaged, StoreRefused, StoreUnreachable
 from paceline_core.launch import NEWEST, Role
@@ -35,11 +36,10 @@ SAVE = """
 import sys
 from pathlib import Path
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage import object_store
 from paceline.checkpoint.manifest import Manifest
-from paceline.checkpoint.storage.bucket import ObjectFolder
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files.content import Content
-root = ObjectFolder(sys.argv[1], timeout=5.0)
+root = CheckpointLocation(sys.argv[1], timeout=5.0)
 where = lookup.of_step(root, 15)
 where.begin()
 sizes = {"ps-0.0.parameters.safetensors": 11 << 20, "worker-0.state": 10}
@@ -50,17 +50,17 @@ root.prune(1)
 
 
 @pytest.fixture
-def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> ObjectFolder:
+def place(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> CheckpointLocation:
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
-    return ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
+    return CheckpointLocation(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
 
 
 def nothing(*_: object) -> None:
     """Let the request pass."""
 
 
-def on_disk(server: S3Server, place: ObjectFolder) -> Path:
+def on_disk(server: S3Server, place: CheckpointLocation) -> Path:
     return server.folder / place.url.removeprefix("s3://")
 
 
@@ -68,13 +68,13 @@ def on_disk(server: S3Server, place: ObjectFolder) -> Path:
 @pytest.mark.parametrize("carried_out", [False, True])
 def test_kill_during_upload_leaves_complete_checkpoint(
     s3_server: S3Server,
-    place: ObjectFolder,
+    place: CheckpointLocation,
     tmp_path: Path,
     carried_out: bool,
 ) -> None:
     count, killed = 0, True
     while killed:
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
+        root = CheckpointLocation(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 10)
         killed = killed_while_saving(s3_server, root, count, carried_out, tmp_path)
         found, problems = newest(root)
@@ -88,7 +88,7 @@ def test_kill_during_upload_leaves_complete_checkpoint(
     assert count > 10
 
 
-def killed_while_saving(server: S3Server, root: ObjectFolder, at: int, carried_out: bool, tmp_path: Path) -> bool:
+def killed_while_saving(server: S3Server, root: CheckpointLocation, at: int, carried_out: bool, tmp_path: Path) -> bool:
     """Kill a saving process before or after request number `at`, and return whether it got that far."""
     started = threading.Event()
     child: list[subprocess.Popen[bytes]] = []
@@ -115,7 +115,7 @@ def killed_while_saving(server: S3Server, root: ObjectFolder, at: int, carried_o
 
 def test_multipart_upload_round_trips_and_detects_corruption(
     s3_server: S3Server,
-    place: ObjectFolder,
+    place: CheckpointLocation,
 ) -> None:
     content = os.urandom(2 * object_store.LEAST_PIECE + 5)
     step = lookup.of_step(place, 1)
@@ -137,7 +137,7 @@ def new_manifest(*files: StoredFile, training: str = "digits") -> Manifest:
     return Manifest(5, (5,), training, "ab" * 32, 1.5, 1, 1, {}, files)
 
 
-def test_conflicting_commit_is_refused(place: ObjectFolder) -> None:
+def test_conflicting_commit_is_refused(place: CheckpointLocation) -> None:
     step = lookup.of_step(place, 5)
     step.commit(new_manifest())
     step.commit(new_manifest())  # A retry after a lost response.
@@ -150,7 +150,7 @@ def test_conflicting_commit_is_refused(place: ObjectFolder) -> None:
     assert [found.name for found in place.complete()] == ["step-000000005"]
 
 
-def test_commit_survives_lost_response(s3_server: S3Server, place: ObjectFolder) -> None:
+def test_commit_survives_lost_response(s3_server: S3Server, place: CheckpointLocation) -> None:
     lost: list[str] = []
 
     def lose(_: int, method: str, path: str) -> int | None:
@@ -161,7 +161,7 @@ def test_commit_survives_lost_response(s3_server: S3Server, place: ObjectFolder)
 
     with proxy(s3_server, nothing, lose) as relay, pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
+        root = CheckpointLocation(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         lookup.of_step(root, 5).commit(new_manifest())
         assert [found.name for found in root.complete()] == ["step-000000005"]
     assert lost
@@ -187,7 +187,7 @@ REFUSALS = [
 @pytest.mark.parametrize(("changed", "exists", "words"), REFUSALS)
 def test_store_refusal_is_reported_with_fix(
     s3_server: S3Server,
-    place: ObjectFolder,
+    place: CheckpointLocation,
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     changed: dict[str, str | None],
@@ -207,7 +207,7 @@ def test_store_refusal_is_reported_with_fix(
         lambda location: location.begin(),
     ):
         with pytest.raises(StoreRefused, match=words):
-            operation(ObjectFolder(url))
+            operation(CheckpointLocation(url))
     assert cli.main(["checkpoint", "list", url]) == commands.BAD_INPUT
     file = write(tmp_path, "", manifest([sys.executable, "train.py"], checkpoint={"everySteps": 1, "to": url}))
     assert cli.main(["run", str(file), "--run-dir", str(tmp_path / "run")]) == commands.BAD_INPUT
@@ -226,15 +226,15 @@ def test_expired_token_error_suggests_role() -> None:
 
 
 def test_private_certificate_needs_ssl_cert_file(
-    s3_server: S3Server, place: ObjectFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    s3_server: S3Server, place: CheckpointLocation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cert = s3.certificate(tmp_path)
     with s3.running(tmp_path, cert) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint)
         with pytest.raises(StoreRefused, match="its certificate is not trusted: set SSL_CERT_FILE"):
-            ObjectFolder(f"s3://{server.bucket()}/digits").complete()
+            CheckpointLocation(f"s3://{server.bucket()}/digits").complete()
         monkeypatch.setenv("SSL_CERT_FILE", str(cert))
-        saved(ObjectFolder(f"s3://{server.bucket()}/digits", timeout=0.0), 5)
+        saved(CheckpointLocation(f"s3://{server.bucket()}/digits", timeout=0.0), 5)
 
 
 @pytest.mark.parametrize("url", ["ftp://bucket/x", "s3://", "s3:///x", "s3://KEY:SECRET@bucket/x", "memory:///x"])
@@ -245,7 +245,7 @@ def test_invalid_checkpoint_url_is_refused(url: str, capsys: pytest.CaptureFixtu
 
 def test_store_outage_is_retried_or_reported(
     s3_server: S3Server,
-    place: ObjectFolder,
+    place: CheckpointLocation,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -253,7 +253,7 @@ def test_store_outage_is_retried_or_reported(
     monkeypatch.setattr(object_store, "LIBRARY_SECONDS", 0.0)
     with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as relay:
         monkeypatch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
+        root = CheckpointLocation(f"s3://{s3_server.bucket()}/digits", timeout=0.0)
         saved(root, 5)
         away.set()
         for operation in (lambda: newest(root), root.complete, lambda: saved(root, 10), lambda: root.prune(1)):
@@ -268,17 +268,18 @@ def test_store_outage_is_retried_or_reported(
         assert newest(root)[0].name == "step-000000015"
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
     with pytest.raises(StoreUnreachable, match=r"the store cannot be reached \(Connection refused\)"):
-        ObjectFolder(f"s3://{s3_server.bucket()}/digits", timeout=0.0).complete()
+        CheckpointLocation(f"s3://{s3_server.bucket()}/digits", timeout=0.0).complete()
 
 
 def test_long_upload_attempt_resets_retry_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout starts at the first failure, and restarts after an attempt that ran for long."""
-    monkeypatch.setattr(object_store, "STABLE_SECONDS", 0.2)
-    monkeypatch.setattr(object_store, "PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr("paceline.storage.store.STABLE_SECONDS", 0.2)
+    monkeypatch.setattr("paceline.storage.store.PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(object_store, "_opened", nothing)
     store = ObjectStore("s3://bucket", timeout=0.3)
     seconds = [0.4, 0.0, 0.5]
 
-    def send() -> str:
+    def send(_: str) -> str:
         if not seconds:
             return "sent"
         threading.Event().wait(seconds.pop(0))
@@ -287,9 +288,11 @@ def test_long_upload_attempt_resets_retry_timeout(monkeypatch: pytest.MonkeyPatc
     assert store._do("key", send) == "sent"
 
 
-def test_unreachable_store_fails_startup_as_retryable(place: ObjectFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_store_fails_startup_as_retryable(
+    place: CheckpointLocation, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
-    monkeypatch.setattr(lookup, "place_of", lambda url: ObjectFolder(url, timeout=0.0))
+    monkeypatch.setattr(lookup, "place_of", lambda url: CheckpointLocation(url, timeout=0.0))
     for resume in (None, NEWEST, f"{place}/test/step-000000004"):
         server_launch = launch(Role.SERVER, checkpoint={"everySteps": 1, "to": place.url}, resume=resume)
         with pytest.raises(StoreUnreachable, match="Connection refused") as caught:
@@ -297,7 +300,7 @@ def test_unreachable_store_fails_startup_as_retryable(place: ObjectFolder, monke
         assert failure.describe(caught.value)["victim"], "it is started again"
 
 
-def test_ctrl_c_interrupts_hanging_request(place: ObjectFolder) -> None:
+def test_ctrl_c_interrupts_hanging_request(place: CheckpointLocation) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         variables = os.environ | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{silent.getsockname()[1]}"}
         command = [sys.executable, "-P", "-m", "paceline.cli", "checkpoint", "list", place.url]

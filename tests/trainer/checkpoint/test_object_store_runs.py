@@ -12,7 +12,6 @@ from safetensors.torch import load_file
 
 from paceline import cli
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.checkpoint.storage.lookup import place_of
 from tests.support.runs import Outcome, Reference, Run, damage
@@ -118,7 +117,7 @@ def test_training_continues_through_store_outage(
     away, back_at, held = threading.Event(), [0.0], list[int]()
     with proxy(s3_server, lambda *_: 503 if away.is_set() else None) as relay:
         monkeypatch.setenv("AWS_ENDPOINT_URL", relay.endpoint)
-        root = ObjectFolder(f"s3://{s3_server.bucket()}", timeout=0.0)
+        root = CheckpointLocation(f"s3://{s3_server.bucket()}", timeout=0.0)
         kept = root.inside("test")
 
         def saved(step: int) -> bool:

@@ -17,13 +17,13 @@ from paceline.checkpoint.manifest import Manifest, StoredFile
 from paceline.checkpoint.part_report import Progress
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control import status
 from paceline.control.plane import ControlPlane
 from paceline.telemetry import failure, metrics
 from paceline_core.errors import PeerLost, UsageError
 from paceline_core.launch import Role
 from paceline_core.spec import Level
+from tests.support import checkpoint_folder
 from tests.support.inprocess import Served, launch
 from tests.support.together import together
 from tests.support.trainer.checkpoints import CHECKPOINT as EVERY_FOUR

@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import load_file
 
 from paceline import cli
-from paceline.checkpoint import manifest
-from paceline.checkpoint.storage import checkpoint_folder
+from paceline.checkpoint.storage.location import step_of
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run
 from tests.support.trainer.checkpoints import (
     CHECKPOINT,
@@ -188,7 +188,7 @@ def test_checkpoint_commands_read_ring_checkpoints(
 def test_checkpoint_waits_for_all_steps_of_batch(run: Run) -> None:
     whole = run(TWICE, checkpoint={"everySteps": 5, "keep": 99}, **RING)
     assert whole.code == 0, whole.output
-    saved = {checkpoint_folder.step_of(path.name) for path in checkpoint_folder.complete(whole.folder / "checkpoints")}
+    saved = {step_of(path.name) for path in checkpoint_folder.complete(whole.folder / "checkpoints")}
     assert saved <= {6, 10, 16, 20, 26, 30, 36, 40}, "those of 5, 15, 25 and 35 wait for the second step"
     again = run(TWICE, "--resume", str(middle(whole)), **RING)
     assert again.result["weights_sha256"] == whole.result["weights_sha256"], again.output
@@ -199,7 +199,7 @@ def test_timed_two_model_checkpoint_resumes_in_both_topologies(run: Run) -> None
     whole = run(TWO, **RING, checkpoint={"everySeconds": 0.05, "keep": 99})
     assert whole.code == 0, whole.output
     path = middle(whole)
-    found = manifest.read(path)
+    found = checkpoint_folder.manifest(path)
     assert found is not None
     assert found.versions[0] == found.versions[1] > 0
     for strategy in ("AllReduce", "Synchronous"):

@@ -9,21 +9,21 @@ import pytest
 
 from paceline.backends.all_reduce import coordinator_checkpoints
 from paceline.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
-from paceline.checkpoint import manifest
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.schedule import LONGEST_SECONDS, POLLS_PER_INTERVAL, REST_UPDATES, SaveSchedule, StepEnds
-from paceline.checkpoint.storage import checkpoint_folder, object_store
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control.journal import Journal, StepAnswered
 from paceline.control.key_value_store import KeyValueStore, Requester
 from paceline.control.membership import Membership
 from paceline.control.store_requests import AfterStep, StepEnded
+from paceline.storage import object_store
 from paceline.telemetry import metrics
 from paceline.transport.messages import plain
 from paceline_core.checkpoint_policy import Checkpoint
 from paceline_core.errors import PeerLost, ProtocolError
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import Level, TrainingSpec
+from tests.support import checkpoint_folder
 from tests.support.inprocess import ID
 from tests.support.runs import damage, eventually
 from tests.support.trainer.checkpoint_files import saved
@@ -196,7 +196,7 @@ def test_ring_checkpoint_records_the_saved_step(asked: CheckpointCoordinator, tm
     asked.saved(1, 5)
     eventually(asked.checkpoints.idle)
     (found,) = checkpoint_folder.complete(tmp_path / "checkpoints")
-    saved_manifest = manifest.read(found)
+    saved_manifest = checkpoint_folder.manifest(found)
     assert saved_manifest is not None
     assert (found.name, saved_manifest.step, saved_manifest.versions, saved_manifest.shards) == (
         "step-000000005",

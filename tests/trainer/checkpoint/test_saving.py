@@ -25,19 +25,19 @@ from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.part_writer import Part, PartWriter
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.resume_point import ResumePoint
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.control import report_server as reports
 from paceline.files.content import Content
 from paceline.model import optimizer_state, state_values
 from paceline.recovery import capture
+from paceline.storage.folder_store import FolderStore
 from paceline.telemetry import metrics
 from paceline.transport.messages import plain
 from paceline_core.buckets import Slice
 from paceline_core.errors import CheckpointDamaged, CheckpointSkipped, ModelMismatch
 from paceline_core.launch import NEWEST, Role
 from paceline_core.spec import Level
-from tests.support import own_optimizer
+from tests.support import checkpoint_folder, own_optimizer
 from tests.support.inprocess import launch
 from tests.support.runs import damage, eventually
 from tests.support.together import Worker
@@ -170,7 +170,7 @@ def test_frozen_target_network_changes_are_saved(tmp_path: Path, monkeypatch: py
 def test_two_models_resume_exactly(tmp_path: Path, script: Script) -> None:
     expected = weights(tmp_path / "whole", script, models=2, shards=2, checkpoint={"everySteps": 6, "keep": 9})
     path = checkpoint_folder.complete(tmp_path / "whole" / "checkpoints")[-1]
-    assert manifest.read(path).versions == (3, 3)  # type: ignore[union-attr]
+    assert checkpoint_folder.manifest(path).versions == (3, 3)  # type: ignore[union-attr]
     resumed = weights(tmp_path / "resumed", script, models=2, resume=str(path))
     assert all(map(equal, resumed, expected))
 
@@ -221,7 +221,7 @@ def test_finished_worker_stays_finished_after_resume(tmp_path: Path) -> None:
     path = newest(tmp_path / "whole")
     numbers = [state_values.decode((path / f"worker-{rank}.state").read_bytes())["numbers"] for rank in (0, 1)]
     assert numbers[1] == [3]
-    steps_done = [manifest.read(path).step]  # type: ignore[union-attr]
+    steps_done = [checkpoint_folder.manifest(path).step]  # type: ignore[union-attr]
 
     def resumed_script(worker: Worker) -> None:
         script(worker)
@@ -258,7 +258,7 @@ def test_checkpoint_does_not_wait_for_lost_worker(tmp_path: Path) -> None:
     saving.poll()
     eventually(lambda: not saving.busy)
     saving.close()
-    found = manifest.read(tmp_path / "step-000000002")
+    found = checkpoint_folder.manifest(tmp_path / "step-000000002")
     assert found is not None
     assert [file.name for file in found.files] == ["worker-0.state"]
 
@@ -339,7 +339,7 @@ def test_snapshot_supplies_state_of_lost_worker(tmp_path: Path, kept: bytes | No
     eventually(lambda: not saving.busy)
     assert saving.begin(4), "the next one is not kept waiting"
     saving.close()
-    found = manifest.read(tmp_path / "step-000000002")
+    found = checkpoint_folder.manifest(tmp_path / "step-000000002")
     assert (found is not None) == (kept is not None)
     if kept is not None:
         assert (tmp_path / "step-000000002/worker-1.state").read_bytes() == kept
@@ -362,7 +362,7 @@ def test_dropping_worker_abandons_pending_checkpoint(tmp_path: Path) -> None:
         saving.poll()
         eventually(lambda: not saving.busy)
     saving.close()
-    assert manifest.read(tmp_path / "step-000000002") is None
+    assert checkpoint_folder.manifest(tmp_path / "step-000000002") is None
     assert (tmp_path / "step-000000004/worker-1.state").read_bytes() == b"its last state, perhaps of step 3"
 
 
@@ -370,15 +370,15 @@ def test_dropping_worker_abandons_pending_checkpoint(tmp_path: Path) -> None:
 def full(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
     """Make writing a file of this name fail, once."""
     names: list[str] = []
-    real = Folder.write
+    real = FolderStore.put
 
     def write(folder, name, *more):
         if name in names:
             names.remove(name)
-            raise OSError(errno.ENOSPC, "No space left on device", str(folder.inside(name)))
+            raise OSError(errno.ENOSPC, "No space left on device", f"{folder.url}/{name}")
         return real(folder, name, *more)
 
-    monkeypatch.setattr(Folder, "write", write)
+    monkeypatch.setattr(FolderStore, "put", write)
     yield names.append
     assert not names
 

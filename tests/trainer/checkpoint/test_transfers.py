@@ -18,9 +18,10 @@ from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.resume_point import ResumePoint
 from paceline.checkpoint.saved_tensors import SliceLoader
 from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
-from paceline.checkpoint.storage import lookup, object_store
+from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
 from paceline.files.content import Content
+from paceline.storage import object_store
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind
 from paceline_core.errors import CheckpointSkipped
@@ -100,7 +101,7 @@ def requests(monkeypatch):
     store = obstore.store.MemoryStore()
     counts = Counter()
     monkeypatch.setattr(object_store, "_opened", lambda _: store)
-    monkeypatch.setattr(object_store.ObjectStore, "_do", lambda _, key, request: counts.update([key]) or request())
+    monkeypatch.setattr(object_store.ObjectStore, "_retried", lambda _, key, request: counts.update([key]) or request())
     return counts
 
 
@@ -138,7 +139,7 @@ def test_staged_upload_has_no_name_on_disk(requests, tmp_path, monkeypatch):
 
     where = lookup.place_of("s3://bucket/step")
     where.write("tables", Content.of(memoryview(rows)), on_staged=update)
-    assert (rows, where.read("tables", 6)) == (b"later!", b"before")
+    assert (rows, where.store.read("tables", 6)) == (b"later!", b"before")
 
 
 def save(known, tensor, folder, meanwhile=lambda: None):

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control import client
 from paceline_core.timeouts import Timeouts
+from tests.support import checkpoint_folder
 from tests.support.inprocess import Served, Trainee
 from tests.support.runs import eventually
 

@@ -17,7 +17,6 @@ import pytest
 
 from paceline.checkpoint.random_states import random_states
 from paceline.checkpoint.snapshot import WorkerSnapshot
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control.membership import Membership
 from paceline.control.server_shell import TICK_SECONDS
 from paceline.transport.channel import Channel
@@ -25,6 +24,7 @@ from paceline.transport.frames import FrameKind, Header
 from paceline_core.errors import PeerLost
 from paceline_core.strategies import STRATEGIES
 from paceline_core.timeouts import Timeouts
+from tests.support import checkpoint_folder
 from tests.support.inprocess import Served, Trainee, equal
 from tests.support.runs import Run, eventually
 from tests.support.trainer.failures import with_line

@@ -12,15 +12,15 @@ import pytest
 
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.restore import Restored
-from paceline.checkpoint.storage import checkpoint_folder
-from paceline.checkpoint.storage.bucket import ObjectFolder
 from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.launcher.local.preflight import Request
 from paceline.launcher.local.restarts import RunHistory
 from paceline.launcher.local.run_options import RunOptions
 from paceline_core.errors import BatchNeeded, CheckpointDamaged
 from paceline_core.launch import NEWEST, Launch, Role
 from paceline_core.spec import DistributedTraining, TrainingSpec
+from tests.support import checkpoint_folder
 from tests.support.runs import (
     Reference,
     Run,
@@ -344,6 +344,6 @@ def test_first_step_survives_a_damaged_resume_checkpoint(tmp_path: Path) -> None
 def test_resume_hint_does_not_wait_for_the_object_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     history = a_history(tmp_path / "run", a_checkpoint(tmp_path, 5), to="s3://bucket/place")
     monkeypatch.setattr(
-        ObjectFolder, "complete", lambda self: pytest.fail(f"waits {self.timeout} s") if self.timeout else []
+        CheckpointLocation, "complete", lambda self: pytest.fail(f"waits {self.timeout} s") if self.timeout != 0 else []
     )
     assert history.resume_hint() == "no checkpoint was saved"

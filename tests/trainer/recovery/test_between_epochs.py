@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from paceline.checkpoint.storage import checkpoint_folder
+from tests.support import checkpoint_folder
 from tests.support.runs import Run
 from tests.support.trainer.resume_data_position import Script, shuffled
 from tests.support.trainer.sampling import no_counting_for_others  # noqa: F401 - a fixture

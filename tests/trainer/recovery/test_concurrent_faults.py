@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.checkpoint.storage import checkpoint_folder
+from tests.support import checkpoint_folder
 from tests.support.faults import FLIP, SIGNALS, Fault, Machine, clock_library, kinds, machine
 from tests.support.runs import Outcome, Reference, command, environment, eventually, write
 from tests.support.seeds import chosen_seed

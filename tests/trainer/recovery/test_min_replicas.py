@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline.control.membership import Membership
 from paceline.model import state_values
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, command, environment, eventually
 from tests.support.trainer.min_replicas import (
     BATCHES,

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from paceline.checkpoint.storage import checkpoint_folder
 from paceline_core import limits, timeouts
 from paceline_core.modes import names
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.trainer.checkpoints import STEPS
 from tests.support.trainer.preemption import SLOW, members, resume_from_hint, tell, terminated_run

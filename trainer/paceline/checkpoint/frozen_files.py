@@ -15,12 +15,12 @@ import torch
 from paceline.checkpoint.manifest import FROZEN, StoredFile
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
-from paceline.checkpoint.storage import daemon_threads
 from paceline.checkpoint.storage.location import Advance, CheckpointLocation
 from paceline.files.content import Content
 from paceline.model import tensor_files
 from paceline.model.signature import Signature
 from paceline.model.weight_checksum import fingerprints
+from paceline.storage import daemon_threads
 
 FILE_BYTES = 256 << 20  # A changed tensor rewrites its file, and S3 copies at most 5 GB in one request.
 LARGE_BUFFER = 1 << 20  # A buffer of this many bytes is usually constant: a mask, or quantized weights.

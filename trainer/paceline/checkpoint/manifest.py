@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from paceline.files import bounded_reading
-from paceline_core.errors import CheckpointDamaged, SpecError, UsageError
+from paceline_core.errors import CheckpointDamaged, UsageError
 
 FILE = "checkpoint.json"
 WHOLE = 1
@@ -93,15 +93,6 @@ class Manifest:
         body = json.dumps(asdict(self), indent=1, sort_keys=True, allow_nan=False) + "\n"
         checksum = hashlib.sha256(body.encode()).hexdigest()
         return f'{{\n "checksum": "{checksum}",\n' + body.removeprefix("{\n")
-
-
-def read(folder: Path) -> Manifest | None:
-    """Read the manifest in a folder, or return None if there is none. Raises CheckpointDamaged, CheckpointTooNew."""
-    try:
-        data = bounded_reading.whole(folder, FILE, MAX_BYTES)
-    except SpecError as error:
-        raise CheckpointDamaged(f"{folder / FILE}: {error}") from error
-    return None if data is None else parsed(data, str(folder / FILE))
 
 
 def parsed(data: bytes, where: str) -> Manifest:

@@ -23,11 +23,12 @@ from paceline.checkpoint.frozen_files import FrozenPart
 from paceline.checkpoint.manifest import StoredFile
 from paceline.checkpoint.part_report import PartReport
 from paceline.checkpoint.progress import ProgressReporter
-from paceline.checkpoint.storage import daemon_threads, lookup
+from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.files.content import Content
 from paceline.model import optimizer_state, tensor_files
+from paceline.storage import daemon_threads
 from paceline.telemetry import json_text
 from paceline_core import finiteness
 from paceline_core.buckets import Slice

@@ -10,12 +10,10 @@ from paceline.client import storage
 from paceline.client.code_delivery import Archive
 from paceline.client.code_files import CodeFiles
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
-from paceline_core.errors import StoreRefused, StoreUnreachable
 
 PART_BYTES = 1_000_000  # Per Secret. Kubernetes allows 1 MiB.
 SECRETS_BYTES = 12 * PART_BYTES  # All of them stay in the cluster's database as long as the training does.
 STORE_BYTES = 2_000_000_000  # Every pod unpacks its own copy.
-STORE_SECONDS = 10.0  # How long to retry a store, while the user waits.
 KEY = "code.tar.gz"
 
 
@@ -45,17 +43,8 @@ class PackedCode:
 
     def upload(self, store: storage.Storage, folder: str = "") -> None:
         """Upload the archive into a store, or into a folder of it. Raises SpecError."""
-        path = f"{folder}/{self._name}".lstrip("/")
-        if store.pod is not None:
-            with self.file.open("rb") as source:
-                store.run("put", path, self.sha256, source=source)
-            return
-        from paceline.checkpoint.storage.bucket import ObjectFolder
-
-        try:
-            ObjectFolder(store.url, STORE_SECONDS).upload(path, self.file)
-        except (StoreRefused, StoreUnreachable) as error:
-            raise storage.explained(store.url, str(error)) from None
+        with self.file.open("rb") as source:
+            store.put(f"{folder}/{self._name}".lstrip("/"), source, self.sha256)
 
     @property
     def _name(self) -> str:

@@ -11,15 +11,13 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO
 
-from paceline.checkpoint.storage import lookup
+from paceline import storage
 from paceline.client import pod_settings, shared_claims
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
-from paceline.files.content import Content
 from paceline.launcher import volume_files
 from paceline.manifest.scripts import default_image
-from paceline.reports.sources import saved_reports
 from paceline_core import server_pod
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import PacelineError, SpecError
@@ -119,19 +117,28 @@ class Storage:
         """Return the contents of a small file, which are empty if it is missing. Raises SpecError."""
         with self._explained():
             if self.pod is None:
-                return saved_reports.read_file(self.folder, name) or b""
+                return storage.of(self.folder, storage.CLIENT_SECONDS).read(name) or b""
             return b"".join(self._exec(["sh", "-c", READ_FILE, "sh", f"{self.folder}/{name}"]))
 
     def write(self, name: str, data: bytes) -> None:
         """Write a small file atomically. Raises SpecError."""
-        if self.pod is None:
-            with self._explained():
-                lookup.place_of(self.folder).at_once().write(name, Content.of(data))
-            return
         with tempfile.TemporaryFile() as source:
             source.write(data)
+            self.put(name, source, hashlib.sha256(data).hexdigest())
+
+    def put(self, path: str, source: IO[bytes], sha256: str) -> None:
+        """Upload an open file atomically. Raises SpecError."""
+
+        def pieces() -> Iterator[bytes]:
             source.seek(0)
-            self.run("put", name, hashlib.sha256(data).hexdigest(), source=source)
+            return iter(lambda: source.read(storage.PIECE), b"")
+
+        if self.pod is None:
+            with self._explained():
+                storage.of(self.folder, storage.CLIENT_SECONDS).put(path, pieces, source.seek(0, io.SEEK_END))
+        else:
+            source.seek(0)
+            self.run("put", path, sha256, source=source)
 
     def prepare(self) -> str:
         """Create a volume's folder and return "writable". Raises SpecError.

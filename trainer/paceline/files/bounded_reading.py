@@ -11,6 +11,7 @@ import stat
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -39,15 +40,20 @@ def given(path: Path, most: int) -> bytes:
     except (OSError, ValueError) as error:  # ValueError means a NUL in the name.
         raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
     try:
-        return _all(descriptor, path, most)
-    except OSError as error:
-        raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
+        with _explained(path):
+            return _all(descriptor, path, most)
     finally:
         os.close(descriptor)
 
 
 def opened(folder: Path, name: str) -> BinaryIO | None:
     """Open the regular file `name` under a run folder, or return None if it is missing. Raises SpecError."""
+    with _explained(folder / name):
+        return open_regular(folder, name)
+
+
+def open_regular(folder: Path, name: str) -> BinaryIO | None:
+    """Open a file as `opened` does, but raise OSError if the file system fails."""
     path = folder / name
     try:
         descriptor = _descend(folder, Path(name).parts)
@@ -56,6 +62,8 @@ def opened(folder: Path, name: str) -> BinaryIO | None:
             raise SpecError([f"{path}: is a symbolic link, which is not followed in a run folder"]) from None
         if isinstance(error, FileNotFoundError | NotADirectoryError):
             return None
+        if isinstance(error, OSError):
+            raise
         raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -65,14 +73,17 @@ def opened(folder: Path, name: str) -> BinaryIO | None:
 
 def whole(folder: Path, name: str, most: int) -> bytes | None:
     """Read a whole file in a run folder, or return None if it is missing. Raises SpecError, also above `most` bytes."""
-    file = opened(folder, name)
+    with _explained(folder / name):
+        return read_regular(folder, name, most)
+
+
+def read_regular(folder: Path, name: str, most: int) -> bytes | None:
+    """Read a file as `whole` does, but raise OSError if the file system fails."""
+    file = open_regular(folder, name)
     if file is None:
         return None
-    try:
-        with file:
-            data = file.read(most + 1)
-    except OSError as error:
-        raise SpecError([f"{folder / name}: cannot be read: {_reason(error)}"]) from None
+    with file:
+        data = file.read(most + 1)
     if len(data) > most:
         raise SpecError([f"{folder / name}: {_too_large(most)}"])
     return data
@@ -166,6 +177,14 @@ def _descend(folder: Path, parts: tuple[str, ...]) -> int:
         return os.open(parts[-1], os.O_RDONLY | NO_FOLLOW | NO_BLOCK, dir_fd=parent)
     finally:
         os.close(parent)
+
+
+@contextmanager
+def _explained(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SpecError([f"{path}: cannot be read: {_reason(error)}"]) from None
 
 
 def _too_large(most: int) -> str:

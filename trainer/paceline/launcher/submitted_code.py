@@ -12,6 +12,7 @@ import tarfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from paceline import storage
 from paceline.launcher import requirements
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import PacelineError, UsageError
@@ -73,11 +74,12 @@ def _joined(first: Path, target: Path) -> Path:
 
 
 def _download(url: str, target: Path) -> Path:
-    from paceline.checkpoint.storage.bucket import ObjectFolder
-
     parent, _, name = url.rpartition("/")
-    if not ObjectFolder(parent).download(name, target):
+    store = storage.of(parent, bulk=True)
+    if (size := store.size(name)) is None:
         raise UsageError(f"{url}: has been deleted since the training was submitted; submit it again")
+    with target.open("wb") as file:
+        file.writelines(store.pieces(name, size))
     return target
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from paceline.backends.parameter_server.server.sequencer import read_arrivals
-from paceline.checkpoint.storage import checkpoint_folder
+from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import SCRIPT, STEPS

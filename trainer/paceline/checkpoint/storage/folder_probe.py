@@ -2,7 +2,7 @@
 
 Shard 0 or the coordinator creates a probe folder with a random name and sends the name to the other writers. Each of
 them must see that folder and be able to write into it, as it will with the folder of a checkpoint. Object stores have
-their own check, `ObjectFolder.check_usable`, so these functions ignore them.
+their own check, `CheckpointLocation.check_usable`, so these functions ignore them.
 """
 
 import errno

@@ -5,8 +5,8 @@ from collections.abc import Container
 from pathlib import Path
 
 from paceline.checkpoint.manifest import DAMAGE_NOTE, FROZEN, Manifest, size_problems
-from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointLocation, verified
+from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
+from paceline.checkpoint.storage.location import CheckpointLocation, step_of, verified
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import CheckpointDamaged
 from paceline_core.launch import Launch
@@ -14,12 +14,7 @@ from paceline_core.launch import Launch
 
 def place_of(text: str) -> CheckpointLocation:
     """Return the storage location for a folder path or an object store URL."""
-    if not is_in_object_store(text):
-        return Folder(Path(text))
-    # Imported late, so that only object store users load the library.
-    from paceline.checkpoint.storage.bucket import ObjectFolder
-
-    return ObjectFolder(text.rstrip("/"))
+    return CheckpointLocation(text.rstrip("/")) if is_in_object_store(text) else Folder(text)
 
 
 def root(launch: Launch) -> CheckpointLocation | None:
@@ -47,10 +42,7 @@ def problems(location: CheckpointLocation, manifest: Manifest, reads: bool = Tru
 
     If `reads` is False, use one listing to find what rules out a resume. That may not need the frozen weights.
     """
-    try:
-        sizes = location.sizes()
-    except OSError as error:
-        return [f"{location}: cannot be read: {error.strerror}"]
+    sizes = location.sizes()
     found = size_problems(location, [file for file in manifest.files if reads or FROZEN not in file.name], sizes)
     if not reads and DAMAGE_NOTE in sizes:
         found.append(f"{location}/{DAMAGE_NOTE}: a resume has found damage; after a repair, remove this file")
@@ -69,7 +61,7 @@ def newest(
     """Return the newest intact checkpoint, its manifest and the problems of newer ones, or None if none exists.
 
     If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt, and
-    CheckpointTooNew instead of skipping one that a newer release saved.
+    CheckpointTooNew or a store's error instead of skipping one that is too new or cannot be read.
     """
     skipped: list[str] = []
     for location in root.complete():

@@ -12,8 +12,8 @@ from pathlib import Path
 from paceline import manifest
 from paceline.backends.parameter_server.server.sequencer import read_arrivals
 from paceline.checkpoint.storage import folder_probe, lookup
-from paceline.checkpoint.storage.checkpoint_folder import Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline.files import bounded_reading
 from paceline.launcher.local.planned_kills import PlannedKill
 from paceline.launcher.local.run_options import RunOptions

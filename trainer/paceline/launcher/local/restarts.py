@@ -21,8 +21,8 @@ from typing import Any
 
 from paceline.checkpoint.manifest import Manifest
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder, step_of
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
+from paceline.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline.files import private_writing
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.files.private_writing import is_plain_file

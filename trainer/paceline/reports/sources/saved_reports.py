@@ -13,7 +13,7 @@ from pathlib import Path
 
 from pydantic import Field, ValidationError
 
-from paceline import manifest
+from paceline import manifest, storage
 from paceline.files import bounded_reading, private_writing
 from paceline.reports import code_profile, steps_csv
 from paceline.reports.sources import run_folders
@@ -21,7 +21,6 @@ from paceline.reports.sources.run_files import RunFailure
 from paceline.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
 from paceline.reports.status_answer import Answer
 from paceline.telemetry import json_text
-from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import SpecError, StoreRefused, StoreUnreachable
 from paceline_core.launch import Role, replicas
 from paceline_core.spec import DistributedTraining, TrainingSpec
@@ -32,7 +31,6 @@ ATTEMPT = re.compile(r"[0-9a-f]{32}")
 PROCESS = re.compile(r"[a-z]{1,20}-[0-9]{1,6}")
 SHARED_FILES = (MANIFEST, STATUS, steps_csv.FILE, code_profile.FILE)
 MAX_BYTES = 64 << 20  # Per file.
-STORE_SECONDS = 10.0  # How long to retry a store, while the user waits.
 
 
 class PodRecord(Answer):
@@ -59,15 +57,15 @@ def read(location: str) -> dict[str, bytes]:
     location = location.rstrip("/")
     try:
         if not ATTEMPT.fullmatch(location.rpartition("/")[2]):
-            latest = (read_file(f"{location}/{FOLDER}", LATEST) or b"").decode(errors="replace")
+            latest = (_read_file(f"{location}/{FOLDER}", LATEST) or b"").decode(errors="replace")
             if not ATTEMPT.fullmatch(latest):
                 raise _none_in(location)
             location = f"{location}/{FOLDER}/{latest}"
-        files = {name: data for name in SHARED_FILES if (data := read_file(location, name)) is not None}
+        files = {name: data for name in SHARED_FILES if (data := _read_file(location, name)) is not None}
         if MANIFEST not in files:
             raise _none_in(location)
         names = [f"{pod}{kind}.json" for pod in _pods(_training(files).spec) for kind in ("", ".failed")]
-        return files | {name: data for name in names if (data := read_file(location, name)) is not None}
+        return files | {name: data for name in names if (data := _read_file(location, name)) is not None}
     except (StoreRefused, StoreUnreachable) as error:
         raise SpecError([str(error)]) from None
 
@@ -137,16 +135,11 @@ def _record(data: bytes, pod: str) -> PodRecord:
         raise SpecError([f"{pod}.json: is corrupt; remove it from the saved report"]) from None
 
 
-def read_file(location: str, name: str) -> bytes | None:
-    """Return a small file in a folder or an object store, or None if it is missing. Raises SpecError."""
-    if not is_in_object_store(location):
-        return bounded_reading.whole(Path(location), name, MAX_BYTES)
-    from paceline.checkpoint.storage.bucket import ObjectFolder
-
+def _read_file(location: str, name: str) -> bytes | None:
     try:
-        return ObjectFolder(location, STORE_SECONDS).read(name, MAX_BYTES)
-    except ValueError as error:
-        raise SpecError([f"{location}/{name}: {error}"]) from None
+        return storage.of(location, storage.CLIENT_SECONDS).read(name, MAX_BYTES)
+    except OSError as error:
+        raise SpecError([f"{location}/{name}: cannot be read: {error.strerror}"]) from None
 
 
 def _none_in(location: str) -> SpecError:

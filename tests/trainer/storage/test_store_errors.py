@@ -3,7 +3,7 @@
 import pytest
 from obstore.exceptions import GenericError
 
-from paceline.checkpoint.storage import object_store, store_errors
+from paceline.storage import object_store, store_errors
 from paceline_core.errors import StoreRefused
 
 TOKEN = "Error performing GET http://metadata.test/computeMetadata/v1/instance/service-accounts/default/token"
