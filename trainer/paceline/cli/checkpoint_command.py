@@ -21,7 +21,7 @@ COMPUTED = (
 
 @contextmanager
 def as_spec_errors() -> Iterator[None]:
-    """Convert object store errors to SpecError, since they concern a location that the user specified."""
+    """Convert a store's errors to SpecError, since they concern a location that the user specified."""
     try:
         yield
     except (StoreRefused, StoreUnreachable) as error:
@@ -150,7 +150,7 @@ def _read(location: CheckpointLocation) -> Manifest:
 def _manifest(location: CheckpointLocation) -> Manifest | None:
     try:
         return location.manifest()
-    except (CheckpointDamaged, CheckpointTooNew) as error:
+    except (CheckpointDamaged, CheckpointTooNew, StoreRefused, StoreUnreachable) as error:
         raise SpecError([str(error)]) from None
 
 
@@ -169,6 +169,6 @@ def _all_checkpoints(location: CheckpointLocation) -> Sequence[CheckpointLocatio
 def _problems(location: CheckpointLocation) -> Sequence[str]:
     try:
         manifest = location.manifest()
-    except (CheckpointDamaged, CheckpointTooNew) as error:
+        return lookup.problems(location, manifest) if manifest else [f"{location}: has no manifest"]
+    except (CheckpointDamaged, CheckpointTooNew, StoreRefused, StoreUnreachable) as error:
         return [str(error)]
-    return lookup.problems(location, manifest) if manifest else [f"{location}: has no manifest"]

@@ -41,7 +41,6 @@ POD = re.compile(r"(worker|ps)-\d+")
 SHA256 = re.compile(r"[0-9a-f]{64}")
 CHANGED = "was changed or deleted after the training saved it"
 PIECE_FILES = 1000
-CLIENT_SECONDS = 10.0  # How long to retry a store, while the user waits.
 Kind = Literal["files", "weights", "link", "deleted"]
 Uid = Annotated[str, Meta(pattern=rf"^{UID.pattern}\Z")]
 T = TypeVar("T")
@@ -232,7 +231,7 @@ def indexes(store: Store, uid: str) -> Iterator[tuple[str, Index]]:
 
 def read_index(location: str, pod: str) -> Index | None:
     """Return a pod's index, or None if it has saved none. Raises SpecError."""
-    return read(storage.of(location, CLIENT_SECONDS), index_name(pod), Index)
+    return read(storage.of(location, storage.CLIENT_SECONDS), index_name(pod), Index)
 
 
 def contents(location: str, path: str, size: int) -> Iterator[bytes]:

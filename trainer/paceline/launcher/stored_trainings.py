@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from paceline import storage
 from paceline.launcher import result_files
 from paceline.launcher.pod import shared_folders
-from paceline.launcher.result_files import CLIENT_SECONDS, CLOSED, LATEST, UID, Results, State
+from paceline.launcher.result_files import CLOSED, LATEST, UID, Results, State
 from paceline_core.checkpoint_policy import is_in_object_store
 from paceline_core.errors import SpecError
 from paceline_core.results_policy import FOLDER
@@ -72,7 +72,7 @@ def prepare(training: str, resumed: str, shared: Sequence[str]) -> None:
 
 
 def _store(training: str) -> storage.Store:
-    return storage.of(f"{training}/{FOLDER}", CLIENT_SECONDS)
+    return storage.of(f"{training}/{FOLDER}", storage.CLIENT_SECONDS)
 
 
 def _uid(store: storage.Store, start: str) -> str:

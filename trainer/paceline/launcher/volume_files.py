@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.checkpoint_folder import step_of
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline.launcher import result_files, stored_trainings
 from paceline.reports.sources import saved_reports
 from paceline_core.errors import PacelineError, UsageError

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.checkpoint_folder import step_of
+from paceline.checkpoint.storage.location import step_of
 from paceline.launcher.pod.pod_output import start_without_signals
 from paceline.launcher.pod.unfinished_files import OpenFiles
 from paceline.launcher.pod.upload_pass import BATCH_BYTES
