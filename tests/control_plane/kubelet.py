@@ -1,9 +1,10 @@
 """A simulated scheduler and kubelets: pods start immediately, and exit when a test ends them."""
 
 import asyncio
-import itertools
-import random
+import atexit
+import socket
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import aiohttp
@@ -23,13 +24,26 @@ PAUSE_SECONDS = 0.1  # before another watch
 AT_ONCE = 100  # pods that are looked at: the API server refuses who asks for thousands of things at once
 
 
+def _addresses() -> Iterator[str]:
+    """Yield loopback addresses from networks that this process reserves until it exits."""
+    for network in range(1, 255):
+        try:
+            reservation = socket.create_server((f"127.{network}.255.1", LINK_PORT))
+        except OSError:
+            continue  # Another test process has it.
+        atexit.register(reservation.close)
+        yield from (f"127.{network}.{high}.{low}" for high in range(255) for low in range(1, 255))
+
+
+# All kubelets share these, because each also serves the pods that earlier tests have left running.
+ADDRESSES = _addresses()
+
+
 class Kubelet:
     """Looks after all pods as long as `run` does; each has an address of its own on this machine."""
 
     def __init__(self, admin: Admin) -> None:
         self._admin, self.pages = admin, StatusPages()
-        network = random.randrange(1, 255)  # others may be on this machine
-        self._addresses = (f"127.{network}.{n // 250}.{n % 250 + 1}" for n in itertools.count())
         self._limit = asyncio.Semaphore(AT_ONCE)
         self.begun: dict[str, Object] = {}  # every pod that ever was, by uid
         self.pods: dict[tuple[str, str], Object] = {}  # by namespace and name, as last seen
@@ -120,7 +134,7 @@ class Kubelet:
 
     async def _begin(self, pod: Object) -> None:
         """Start the containers."""
-        address = next(self._addresses)
+        address = next(ADDRESSES)
         if pod["metadata"]["namespace"] in self.in_place:
             entrypoint = Entrypoint(pod, lambda code: self._group.create_task(self.end(pod, code)))
             self.entrypoints.by_uid[entrypoint.uid] = entrypoint
