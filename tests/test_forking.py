@@ -19,6 +19,8 @@ PROGRAMS = {
     "shutdown": "import atexit, threading; atexit.register(print, 'exit'); threading.Timer(0.1, print, 'a').start()",
     "unflushed output": "print('buffered', end='')",
     "unclosed file": "file = open(1, 'w', closefd=False); file.write('buffered')",
+    "exit code with a file": "file = open(1, 'w', closefd=False); file.write('buffered'); raise SystemExit(3)",
+    "full disk": "import os; print('lost'); os.dup2(os.open('/dev/full', os.O_WRONLY), 1)",
     "destructor": "import os\nclass Last:\n    def __del__(self, write=os.write): write(1, b'end')\nlast = Last()",
     "identity": "import os, sys; print(__name__, __file__, sys.argv, sys.path[0], os.getcwd(), os.getppid())",
     "session and umask": "import os; print(os.getsid(0) == os.getpid(), os.umask(0))",

@@ -11,6 +11,7 @@ import importlib
 import io
 import json
 import os
+import re
 import runpy
 import signal
 import socket
@@ -19,12 +20,14 @@ import sys
 import tempfile
 import types
 import weakref
+from functools import partial
 from pathlib import Path
 
 PRELOADED = (
     "cryptography.x509",
     "cryptography.hazmat.backends.openssl.backend",
     "encodings.idna",
+    "numpy.ctypeslib",
     "numpy.random",
     "rich.table",
     "safetensors.torch",
@@ -35,8 +38,12 @@ PRELOADED = (
     "paceline.cli.checkpoint_command",
     "paceline.worker.training",
 )
-# Prefixes of the modules that may hold a script's objects.
-TORN_DOWN = ("__", "paceline", "torch.distributed.distributed_c10d", "torch.nn.modules.module", "torch.optim.optimizer")
+# The modules and packages that may hold a script's objects.
+TORN_DOWN = re.compile(
+    r"(__\w+|paceline|paceline_deferred_compiler"
+    r"|torch\.(distributed\.distributed_c10d|nn\.modules\.module|optim\.optimizer)"
+    r"|builtins|concurrent|copyreg|logging|multiprocessing|os|_signal|sys|threading|time|typing|warnings)\b"
+)
 LAUNCHERS = ("paceline.cli", "torch.distributed.run", "# launcher")  # Prefixes of an argument.
 MAX_DESCRIPTORS = 32
 BASE_PATH = list(sys.path)
@@ -75,18 +82,14 @@ def preload_layer(layer: fork_layers.Layer) -> None:
 
 
 class KeptModules:
-    """The preloaded modules of other projects, which Python's shutdown does not take apart.
+    """The preloaded modules that Python's shutdown does not take apart.
 
-    Freeing their objects would copy most of the template's pages. The script's modules, Paceline's and those in
-    `TORN_DOWN` end as usual, so files are flushed and process groups are destroyed.
+    Freeing their objects would copy most of the template's pages. The script's modules and those in `TORN_DOWN`
+    end as usual, so files are flushed and process groups are destroyed.
     """
 
     def __init__(self) -> None:
-        self._modules = {
-            name: module
-            for name, module in sys.modules.items()
-            if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith(TORN_DOWN)
-        }
+        self._modules = {name: module for name, module in sys.modules.items() if not TORN_DOWN.match(name)}
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._modules))
 
     def __del__(self) -> None:
@@ -98,6 +101,30 @@ class KeptModules:
             ctypes.c_void_p.in_dll(libc, "stderr").value = libc.fopen(b"/dev/null", b"w")
         for name in self._modules:
             sys.modules.pop(name, None)
+
+
+class EarlyExit:
+    """A fork hook that ends the process when Python drops it, which is after the last module has been torn down.
+
+    Python would next visit every interned string, and thereby copy most of the template's pages.
+    """
+
+    def __init__(self, code: int) -> None:
+        self._streams = (sys.stdout, sys.stderr)
+        self._flush_c_streams = partial(ctypes.CDLL(None).fflush, None)
+        self._exit = partial(os._exit, code)
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self, errors: type[Exception] = Exception) -> None:  # Global names may be gone by now.
+        try:
+            for stream in self._streams:
+                stream.flush()
+        except errors:
+            return  # Python chooses the exit code.
+        self._flush_c_streams()
+        self._exit()
 
 
 def skip_torch_teardown() -> None:
@@ -286,4 +313,7 @@ if __name__ == "__main__":
     except BaseException as error:
         if not isinstance(error, SystemExit):
             error.__traceback__ = error.__traceback__.tb_next.tb_next  # Hide the two frames of this file.
+        elif error.code is None or (isinstance(error.code, int) and 0 <= error.code < 256):
+            os.register_at_fork(before=EarlyExit(error.code or 0))
         raise
+    os.register_at_fork(before=EarlyExit(0))
