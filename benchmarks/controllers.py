@@ -89,9 +89,7 @@ class Paceline(OfResources):
     @override
     def start(self, plane: ControlPlane, folder: Path) -> Sequence[int]:
         plane.write_kubeconfig(folder / "operator.kubeconfig")
-        self.operator = OperatorProcess(
-            folder / "operator.kubeconfig", folder / "operator.log", notes_stops=False, RESYNC_SECONDS="60"
-        )
+        self.operator = OperatorProcess(folder / "operator.kubeconfig", folder / "operator.log", RESYNC_SECONDS="60")
         self.operator.start()
         return [self.operator.pid]
 

@@ -149,6 +149,7 @@ async def cluster(foreign: int = 0) -> AsyncIterator[Cluster]:
             operator = OperatorProcess(
                 folder / "operator.kubeconfig",
                 folder / "operator.log",
+                notes_stops=True,
                 RESYNC_SECONDS=str(RESYNC_SECONDS),
                 POLL_SECONDS="5",
             )

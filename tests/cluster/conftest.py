@@ -315,6 +315,23 @@ runpy.run_module("paceline.examples.digits", run_name="__main__", alter_sys=True
 """
 
 
+def linear(steps: int, pause: float = 0) -> str:
+    """Return a script that trains one layer. It starts in two thirds of the time that the digits example needs."""
+    return f"""
+import time, torch, paceline
+model = torch.nn.Linear(4, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01), total_steps={steps})
+batches = paceline.shard(torch.utils.data.DataLoader(torch.linspace(0, 1, 400).view(-1, 4)))
+for _, batch in paceline.steps(batches, {steps}):
+    time.sleep({pause})
+    optimizer.zero_grad()
+    loss = model(batch).square().mean()
+    loss.backward()
+    optimizer.step()
+    paceline.report(loss=loss)
+"""
+
+
 def example(name: str) -> dict[str, Any]:
     return yaml.safe_load((ROOT / f"manifests/examples/{name}.yaml").read_text())
 

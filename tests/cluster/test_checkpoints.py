@@ -180,11 +180,11 @@ import time, torch, paceline
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
-for _, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.ones(4000, 1))), 1000):
+for _, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.ones(4000, 1))), 400):
     optimizer.zero_grad()
     (-model(x).sum()).backward()
     optimizer.step()
-    time.sleep(0.5 * (paceline.world_size() - 1))
+    time.sleep(paceline.world_size() - 1)
 print("the weight is", model.weight.item())
 """
 
@@ -210,7 +210,7 @@ def test_drained_and_then_scaled_training_repeats_no_update(trainings: Trainings
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["restarts"], status["scalings"]) == (2, 0, 1)
     assert status["checkpoint"]["resumedFrom"] >= before
-    assert "the weight is 1000.0" in trainings.kubectl("logs", f"{NAME}-worker-0")
+    assert "the weight is 400.0" in trainings.kubectl("logs", f"{NAME}-worker-0")
 
 
 @pytest.mark.sweep

@@ -21,7 +21,7 @@ from tests.cluster.conftest import (
     inside,
     install,
     kubectl,
-    paced,
+    linear,
     temporary_namespace,
     wait_for,
 )
@@ -96,7 +96,8 @@ def prometheus_operator(cluster: None) -> Iterator[None]:
 def running(prometheus_operator: None) -> Iterator[str]:
     """The namespace of a training that takes minutes, and has a checkpoint."""
     manifest = example(NAME)
-    container_of(manifest)["command"] = ["python", "-c", paced(2)]
+    container_of(manifest)["command"] = ["python", "-c", linear(steps=330, pause=2)]
+    manifest["spec"]["parameterServer"]["replicas"] = 1
     manifest["spec"]["checkpoint"]["everySteps"] = 2
     with temporary_namespace("runbooks") as trainings, checkpoint_volume(trainings):
         trainings.apply(manifest)

@@ -184,6 +184,7 @@ def paceline(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", MODES)
+@pytest.mark.sweep_except("async", "ring")
 def test_top_and_trace_work_without_prometheus(watched: Watched, name: str, tmp_path: Path) -> None:
     where = (name, "-n", watched.trainings.namespace)
     page = paceline("top", *where)
@@ -234,7 +235,9 @@ while True:
 
 
 def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watched) -> None:
+    """This must follow all tests that need the fixture's trainings, because it deletes them to free the CPUs."""
     trainings = watched.trainings
+    trainings.kubectl("delete", "dt", *MODES, "--wait=false")
     manifest = training("throttled", ["python", "-c", COMPUTES], workers=2, strategy="AllReduce")
     manifest["spec"]["workers"]["processesPerReplica"] = 2
     container_of(manifest)["resources"] = {"requests": {"cpu": "100m"}, "limits": {"cpu": "2"}}

@@ -10,6 +10,7 @@ from tests.cluster.conftest import (
     checkpoint_volume,
     container_of,
     kubectl,
+    linear,
     temporary_namespace,
     training,
     wait_for,
@@ -72,7 +73,7 @@ def test_preempted_training_resumes_to_the_same_weights(trainings, tmp_path):
         container_of(manifest)["resources"] = {"requests": {"cpu": 0.01}}
         trainings.apply(manifest)
         wait_for(lambda: trainings.status(NAME).get("reason") == "Training", "the first steps")
-        script = ["python", "-m", "paceline.examples.digits", "--epochs", "1"]
+        script = ["python", "-c", linear(steps=10)]
         others.apply(queued(training("urgent", script, strategy="AllReduce"), **{PRIORITY: "urgent"}))
 
         assert trainings.until(NAME, phase="Suspended")["reason"] == "Preempted"

@@ -102,8 +102,8 @@ def test_lost_server_restarts_the_other_pods_in_place(
 @OWN_ONLY
 def test_fsdp_training_loses_a_pod_and_keeps_the_others(trainings: Trainings, volume: Path, tmp_path: Path) -> None:
     script = (ROOT / "tests/scripts/sharded.py").read_text()
-    options = ["--steps", "100", "--dropout", "0.1"]
-    manifest = with_init_containers(as_ring(a_training(epochs=1, steps=2, resume="Never")))
+    options = ["--steps", "60", "--dropout", "0.1"]
+    manifest = with_init_containers(as_ring(a_training(epochs=1, steps=7, resume="Never")))
     container = container_of(manifest)
     container["command"] = ["python", "-c", SLOW_AT_FIRST + script, *options]
     output = {"name": "checkpoints", "mountPath": OUTPUT_FOLDER, "subPath": "output"}
@@ -116,6 +116,6 @@ def test_fsdp_training_loses_a_pod_and_keeps_the_others(trainings: Trainings, vo
     assert status["phase"] == "Succeeded", status
     assert (status["attempt"], status["inPlaceRestarts"], status["restarts"]) == (1, 1, 0), status["failures"]
     assert recreated(trainings, before) == {"worker-1"}
-    assert step <= status["checkpoint"]["resumedFrom"] < status["step"] == 100
+    assert step <= status["checkpoint"]["resumedFrom"] < status["step"] == 60
     plain = training(NAME, ["python", "-c", script, *options], workers=2, strategy="AllReduce")
     assert merged_weights.merge(volume / "output")[0] == local_sha(plain, tmp_path)

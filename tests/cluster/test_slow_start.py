@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import IMAGE, Trainings, training, wait_for
+from tests.cluster.conftest import IMAGE, Trainings, linear, training, wait_for
 from tests.support.cluster_trouble import explained
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-DIGITS = ["python", "-m", "paceline.examples.digits", "--epochs", "1"]
+LINEAR = ["python", "-c", linear(steps=10)]
 NATIVE = (
     "import torch.distributed as dist; dist.init_process_group('gloo'); dist.barrier(); dist.destroy_process_group()"
 )
@@ -19,9 +19,9 @@ FETCH = 'test "$(cat /etc/hostname)" != "$0" || until test -e /tmp/fetched; do s
 @pytest.mark.parametrize(
     ("strategy", "command", "slow"),
     [
-        pytest.param("Synchronous", DIGITS, "worker-1", id="Synchronous"),
-        pytest.param("Asynchronous", DIGITS, "worker-0", id="Asynchronous", marks=pytest.mark.sweep),
-        pytest.param("AllReduce", DIGITS, "worker-1", id="AllReduce", marks=pytest.mark.sweep),
+        pytest.param("Synchronous", LINEAR, "worker-1", id="Synchronous"),
+        pytest.param("Asynchronous", LINEAR, "worker-0", id="Asynchronous", marks=pytest.mark.sweep),
+        pytest.param("AllReduce", LINEAR, "worker-1", id="AllReduce", marks=pytest.mark.sweep),
         pytest.param("AllReduce", ["python", "-c", NATIVE], "worker-1", id="native", marks=pytest.mark.sweep),
     ],
 )

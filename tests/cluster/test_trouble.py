@@ -17,6 +17,7 @@ from tests.cluster.conftest import (
     advertised_gpus,
     container_of,
     inside,
+    linear,
     training,
     wait_for,
 )
@@ -183,7 +184,7 @@ def test_suspend_deletes_pods_and_resume_recreates_them(trainings: Trainings) ->
 
 
 def test_finished_training_is_deleted_after_its_ttl(trainings: Trainings) -> None:
-    trainings.apply(training("short", [*DIGITS, "--epochs", "1"], ttlSecondsAfterFinished=3600))
+    trainings.apply(training("short", ["python", "-c", linear(steps=89)], ttlSecondsAfterFinished=3600))
     trainings.wait("short")
     documented(trainings, "short")
     patch = json.dumps({"spec": {"runPolicy": {"ttlSecondsAfterFinished": 10}}})

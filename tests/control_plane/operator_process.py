@@ -33,7 +33,7 @@ class OperatorProcess:
     `notes_stops`: it writes to its log what holds up its event loop, which takes a sixth of its time.
     """
 
-    def __init__(self, kubeconfig: Path, log: Path, notes_stops: bool = True, **settings: str) -> None:
+    def __init__(self, kubeconfig: Path, log: Path, notes_stops: bool = False, **settings: str) -> None:
         given = {PREFIX + name: value for name, value in {**QUICK, **settings}.items()}
         self._environment = {"KUBECONFIG": str(kubeconfig), **given}
         self._log, self._notes_stops = log, notes_stops

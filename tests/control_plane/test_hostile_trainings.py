@@ -94,7 +94,7 @@ def test_huge_pods_do_not_bloat_operator_memory(plane: ControlPlane, tmp_path: P
             operated.operator.start()
             await live(operated, "honest")
             most.append(operated.operator.most_bytes)
-            print(f"at most {max(most) / 1e6:.0f} MB; stops of the loop: {operated.operator.stops}")
+            print(f"at most {max(most) / 1e6:.0f} MB")
             await hostile.delete()
             assert max(most) < MAX_BYTES
 

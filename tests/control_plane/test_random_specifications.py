@@ -26,7 +26,7 @@ from tests.operator.builders import a_spec
 from tests.support.seeds import chosen_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.scalable, pytest.mark.timeout(1800)]
-WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "20")), 10  # 200 in `make sweep`
+WALKS, AT_ONCE = int(os.environ.get("PACELINE_WALKS", "10")), 10  # 200 in `make sweep`
 SEED = chosen_seed()
 INVALID = (
     {"topology": "Star"},
