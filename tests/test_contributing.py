@@ -28,7 +28,7 @@ class Copy:
         for name in COPIED:
             source = ROOT / name
             if source.is_dir():
-                shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("__pycache__", "cluster"))
+                shutil.copytree(source, folder / name, ignore=shutil.ignore_patterns("*-pytest-*.pyc", "cluster"))
             else:
                 shutil.copy(source, folder / name)
 

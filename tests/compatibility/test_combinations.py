@@ -66,7 +66,7 @@ def check_resumed(folder, expected):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("script", "kind"), [cell for cell in product(SCRIPTS, KINDS) if cell not in REFUSED])
-@pytest.mark.sweep_except("loop-ring", "loop-tensor", "accelerate-fsdp2", "trainer-table", "lightning-servers")
+@pytest.mark.sweep_except("loop-tensor", "accelerate-fsdp2", "trainer-table", "lightning-servers")
 def test_killed_script_equals_one_process(tmp_path, tmp_path_factory, script, kind):
     expected = one_process(tmp_path_factory, source(script, "ring"), "ring")
     assert load_file(expected / "results-0.safetensors")["epochs"] == 3

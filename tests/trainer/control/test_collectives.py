@@ -90,7 +90,11 @@ class Common:
         assert not self.thread.is_alive()
 
 
-@pytest.fixture(params=MODES)
+# Servers keep the store in the same way under every strategy.
+IN_CI = ("Synchronous", "Asynchronous", "LocalSteps", "AllReduce")
+
+
+@pytest.fixture(params=[pytest.param(mode, marks=[pytest.mark.sweep] * (mode not in IN_CI)) for mode in MODES])
 def common(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Common]:
     monkeypatch.setattr(http_pages.Server, "shutdown", shutdown_at_once)
     cluster = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])

@@ -124,7 +124,7 @@ TOLD = "all workers have reported the same loss for 20 steps: do they all read t
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize(("own", "averaged", "times"), [("0", "False", 1), ("rank", "False", 0), ("rank", "True", 0)])
-@pytest.mark.sweep_except("0-False-1-Synchronous", "rank-False-0-AllReduce", "rank-True-0-Synchronous")
+@pytest.mark.sweep_except("0-False-1-Synchronous", "rank-True-0-Synchronous")
 def test_identical_data_on_all_workers_warns_once(run: Run, strategy: str, own: str, averaged: str, times: int) -> None:
     script = SAME.replace("SEED", "0").replace("OWN", own).replace("AVERAGED", averaged)
     outcome = run(script, strategy=strategy)
@@ -155,7 +155,7 @@ def test_mismatched_collectives_fail_with_a_clear_error(run: Run, script: str, w
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
+@pytest.mark.sweep_except("Synchronous", "AllReduce")
 def test_script_that_only_gathers_succeeds(run: Run, strategy: str) -> None:
     outcome = run("import paceline\nprint('SUM', sum(paceline.all_gather(paceline.rank() + 1)))\n", strategy=strategy)
     assert outcome.code == 0, outcome.output

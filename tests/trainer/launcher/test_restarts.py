@@ -126,7 +126,7 @@ def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
-@pytest.mark.sweep_except("0")
+@pytest.mark.sweep
 def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim: int) -> None:
     """The replacement takes each step once and repeats no finished epoch."""
     document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})

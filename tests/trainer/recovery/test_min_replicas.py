@@ -44,10 +44,10 @@ def wait_for_steps(folder: Path, worker: int, count: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "victims", [pytest.param((1,), marks=pytest.mark.sweep), pytest.param((0,), marks=pytest.mark.sweep), (2, 0)]
+    "victims", [pytest.param((1,), marks=pytest.mark.sweep), (0,), pytest.param((2, 0), marks=pytest.mark.sweep)]
 )
 def test_rounds_continue_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
-    epochs = 2 * EPOCHS  # Enough to outlast the replacements, even if they start slowly.
+    epochs = len(victims) * EPOCHS  # Enough to outlast the replacements, even if they start slowly.
     runner = started(tmp_path, asked(), SCRIPT, EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
         hold_replacements(tmp_path)

@@ -18,12 +18,12 @@ from paceline.transport.tls_contexts import ServerContext
 from paceline_credentials import files as credential_files
 from tests.support.inprocess import ID, Cutting, Served, Trainee, equal, train
 from tests.support.runs import eventually
-from tests.support.seeds import chosen_seed
+from tests.support.seeds import chosen_seed, is_sweep
 from tests.support.trainer.wire import refused
 
 pytestmark = pytest.mark.slow
 
-GARBAGE = 10_000
+GARBAGE = 10_000 if is_sweep() else 1_000
 
 
 @pytest.fixture
@@ -46,6 +46,7 @@ def send(address: str, data: bytes) -> None:
             pass  # it did not even read to the end
 
 
+@pytest.mark.scalable
 def test_random_bytes_change_nothing(served: Served) -> None:
     seed = chosen_seed()
     print(f"seed {seed}")
@@ -115,6 +116,7 @@ def test_slow_tls_reader_does_not_time_out(tmp_path: Path) -> None:
     assert sum(received) == len(payload)
 
 
+@pytest.mark.scalable
 def test_garbage_at_a_tls_port_changes_nothing(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         credential_files.write(tmp_path / name, "test", ["ps-0"], 1)

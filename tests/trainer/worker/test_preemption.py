@@ -155,6 +155,7 @@ def in_the_long_step(tmp_path: Path, document: dict[str, Any]) -> subprocess.Pop
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
+@pytest.mark.sweep_except("Synchronous")
 def test_second_signal_stops_the_run_immediately(tmp_path: Path, strategy: str) -> None:
     runner = in_the_long_step(tmp_path, with_endless_grace(saving(strategy)))
     tell(runner, "runner")
@@ -193,6 +194,7 @@ def test_second_signal_stops_a_blocked_worker(tmp_path: Path, strategy: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
+@pytest.mark.sweep_except("AllReduce")
 def test_workers_exit_within_the_grace_period(tmp_path: Path, strategy: str) -> None:
     document = saving(strategy)
     document["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 2

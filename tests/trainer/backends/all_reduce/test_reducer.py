@@ -678,12 +678,7 @@ class Layers(nn.Sequential):
 @pytest.mark.parametrize("before", [True, False])
 @pytest.mark.parametrize("kind", [nn.Sequential, Layers])
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
-@pytest.mark.sweep_except(
-    "copied-eager-Sequential-True",
-    "copied-eager-Sequential-False",
-    "copied-eager-Layers-False",
-    "streamed-aot_eager-Layers-True",
-)
+@pytest.mark.sweep_except("copied-eager-Sequential-False", "streamed-aot_eager-Layers-True")
 def test_compiled_models(before: bool, kind: type[nn.Module], backend: str, tmp_path: Path) -> None:
     def build() -> tuple[Any, torch.optim.Optimizer]:
         model = seeded(6, lambda: kind(nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8)))

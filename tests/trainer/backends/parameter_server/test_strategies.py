@@ -72,7 +72,7 @@ def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> N
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
-@pytest.mark.sweep_except("Asynchronous", "BackupWorkers", "Ringmaster")
+@pytest.mark.sweep_except("BackupWorkers", "Ringmaster")
 def test_each_update_uses_configured_quorum(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(40, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")

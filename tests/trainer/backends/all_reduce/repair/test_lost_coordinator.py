@@ -132,7 +132,7 @@ IN_CI = {
 @pytest.mark.parametrize(
     "moment", [entry if entry in IN_CI else pytest.param(entry, marks=pytest.mark.sweep) for entry in MOMENTS]
 )
-@pytest.mark.sweep_except("forward", "a worker at the same time", "after the last step")
+@pytest.mark.sweep_except("a worker at the same time", "after the last step")
 def test_workers_survive_a_killed_coordinator(tmp_path: Path, sha: str, moment: str) -> None:
     late = {"LATE": str(tmp_path / "late")} if moment == "one has joined" else {}
     outcome = run(tmp_path / "run", KILLS=MOMENTS[moment], **late)
