@@ -30,7 +30,7 @@ class Layer:
 LAYERS = (
     Layer(
         ("torch._dynamo.eval_frame", "torch.distributed.fsdp", "torch.distributed.checkpoint.state_dict"),
-        r"DistributedDataParallel|fully_shard|torch\.distributed\.tensor",
+        r"DistributedDataParallel|fully_shard|torch\.distributed\.tensor|sparse=True",  # Tables import DTensor.
         ("TORCHDYNAMO_",),
     ),
     Layer(
