@@ -34,7 +34,7 @@ class CpuUse(NamedTuple):
     """The CPUs that a worker may use, and the shares of recent time in which its thread ran and waited for one."""
 
     available: int = 1
-    processes: int = 1  # The training's workers, servers and loader processes on these CPUs.
+    processes: int = 1  # The training's workers and servers on these CPUs.
     threads: int = 1  # For one operator.
     running: float = 0.0
     waiting: float = 0.0
@@ -66,6 +66,10 @@ class WorkerFacts:
     cpu: CpuUse = field(default_factory=CpuUse)
     script: ScriptSetup = field(default_factory=ScriptSetup)
     slowest_server: int | None = None
+    free_cpus: float | None = None  # How many of the CPUs that it may use were idle recently.
+    spawns_loaders: bool = False  # A DataLoader's processes would import the script again, instead of forking.
+    blind_spot: str = ""  # Why its time cannot be compared with the others', such as waits that are not measured.
+    notes: tuple[str, ...] = ()  # Sentences about its use of a device, which need no timing.
     is_observed: bool = False  # By `paceline observe`, which has no settings that change a training.
     is_missing: bool = False  # It has reported nothing.
 
