@@ -9,7 +9,7 @@ from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import MIN_STEPS, Analysis
 from paceline_core.diagnosis.findings import Location, names
 from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, Work, WorkerFacts
-from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, WorkerSamples
+from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack, WorkerSamples
 from tests.support.seeds import chosen_seed
 
 SEED = chosen_seed()
@@ -67,6 +67,7 @@ SLOWDOWNS = {
     "slightly slower": (on({1}, compute=1.2), 4, {"compute": [1]}),
     "half of all": (on(range(8, 16), compute=2), 16, {"compute": list(range(8, 16))}),
     "bursts": (lambda s, w, _: {"compute": 3} if w == 2 and s % 50 < 8 else {}, 4, {"compute": [2]}),
+    "rare freezes": (lambda s, w, _: {"compute": 20} if w == 2 and s % 40 == 20 else {}, 4, {"compute": [2]}),
     "one loader": (on({1}, data=1), 4, {"data": [1]}),
     "all loaders": (on(None, data=1), 4, {"data": []}),
     "loaders at random": (lambda s, w, rng: {"data": 2} if rng.random() < 0.1 else {}, 16, {"data": []}),
@@ -76,6 +77,7 @@ SLOWDOWNS = {
     "collector": (lambda s, w, _: {"collection": 1.5} if s % 12 == 3 * w else {}, 4, {"garbage_collection": []}),
     "worker 0 saves": (lambda s, w, _: {"between": 10} if w == 0 and s % 20 == 10 else {}, 4, {"between_steps": [0]}),
     "all evaluate": (lambda s, w, _: {"between": 10} if s % 20 == 10 else {}, 4, {"between_steps": []}),
+    "all evaluate often": (lambda s, w, _: {"between": 4} if s % 4 == 2 else {}, 4, {"between_steps": []}),
     "exchange": (on(None, link=0.4, exchange=0.4), 4, {"communication": []}),
     "server": (on(None, server=0.8), 4, {"server": []}),
     "two causes": (both(on({1}, compute=2), on({2}, data=1)), 4, {"compute": [1], "data": [2]}),
@@ -93,7 +95,7 @@ def test_slowdown_gets_its_cause_workers_and_cost(slow, workers, expected, unit)
     if slow is SLOWDOWNS["one larger batch"][0]:
         truth = 0.75 / 2  # The extra samples must still be trained on, by all four.
     assert sum(finding.cost for finding in findings) == pytest.approx(truth, abs=0.05)
-    assert all(finding.evidence and finding.advice for finding in findings)
+    assert all(finding.evidence for finding in findings)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4, 32])
@@ -277,10 +279,14 @@ def spends(part, activity, workers=None, since=0, slow_machine=None, call=""):
 @pytest.mark.parametrize(
     ("script", "cause", "workers", "number", "advice"),
     [
-        (spends("step", "script"), "script", (), 7, "less often"),
+        (spends("step", "script"), "script", (), 7, ""),
+        (spends("step", "writing"), "script", (), 7, "less often"),
+        (spends("step", "launching"), "script", (), 7, ""),
         (spends("step", "python_loop"), "script", (), 7, "whole tensors"),
         (spends("between", "python_loop"), "script", (), 7, "whole tensors"),
-        (spends("between", "script"), "between_steps", (), 7, "background"),
+        (spends("between", "script"), "between_steps", (), 7, ""),
+        (spends("between", "evaluating"), "between_steps", (), 7, "Evaluate less often"),
+        (spends("data", "idle_loader"), "data", (), 7, ""),
         (spends("between", "script", {0}), "between_steps", (0,), 7, "background"),
         (spends("step", "script", {0}), "script", (0,), 7, "less often"),
         (spends("step", "operator", {0}), "script", (0,), 7, "less often"),
@@ -296,11 +302,11 @@ def spends(part, activity, workers=None, since=0, slow_machine=None, call=""):
     ],
 )
 def test_sampled_slowdown_gets_its_line_cost_and_advice(script, cause, workers, number, advice):
-    analysis, _ = train(script, steps=60)
+    analysis, _ = train(script, steps=60, facts=[WorkerFacts(cpu=CpuUse(8), free_cpus=7)] * 4)
     for (finding,) in (analysis.overall_findings(), analysis.recent_findings()):
         assert (finding.cause, finding.workers, finding.location and finding.location.line) == (cause, workers, number)
         assert finding.cost == pytest.approx(0.5, abs=0.05)
-        assert advice in finding.advice
+        assert advice in finding.advice if advice else finding.advice == ""
 
 
 @pytest.mark.parametrize(("part", "activity"), [("step", "operator"), ("between", "operator"), ("step", "model_call")])
@@ -343,12 +349,56 @@ def test_advice_fits_the_settings(slow, facts, cause, advice):
 def test_samples_of_one_of_ten_thousand_workers_stay_bounded_and_keep_their_time():
     limit = samples.limit_for(10_000)
     kept = WorkerSamples(limit)
+    slow = Stack(("main", "slow"))
     for number in range(10, 1000):
-        kept.add(
-            Samples(1, 2.0, {line(7): 1.0, line(number): 1.0}, {("main", "slow"): 1.0, ("main", str(number)): 1.0})
-        )
+        kept.add(Samples(1, 2.0, {line(7): 1.0, line(number): 1.0}, {slow: 1.0, Stack(("main", str(number))): 1.0}))
     assert max(len(kept.whole.lines), len(kept.whole.stacks)) <= limit == samples.MIN_ENTRIES
-    assert kept.lines(is_recent=False)[line(7)] == kept.whole.per_step(kept.whole.stacks)["main", "slow"] == 1.0
+    assert kept.lines(is_recent=False)[line(7)] == kept.whole.divided_stacks()[slow] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("free", "unit", "gain"),
+    [(1.0, 0.1, 0.46), (0.6, 0.1, 0.36), (0.1, 0.1, None), (None, 0.1, None), (1.0, 0.003, None)],
+)
+def test_loader_processes_are_advised_only_where_they_can_help(free, unit, gain):
+    facts = [WorkerFacts(cpu=CpuUse(2), free_cpus=free)]
+    (finding,) = train(spends("data", "fetching"), 1, unit=unit, facts=facts)[0].overall_findings()
+    assert finding.gain == pytest.approx(gain, abs=0.02)
+    assert ("This can save about" in finding.advice) is (free == 0.6)
+    assert ("no CPU is free" in finding.evidence) is (free == 0.1)
+
+
+@pytest.mark.parametrize("every", [2, 4, 5, 20])
+def test_periodic_rollouts_are_work(every):
+    def parts(step, worker, rng):
+        rollout = every * (step % every == 0)
+        return {"between": rollout, "lines": {line(1): 1, line(7, "between"): rollout}}
+
+    assert train(parts)[0].overall_findings() == []
+
+
+def test_steady_growth_is_told_as_growth_with_its_phase():
+    analysis, seconds = train(lambda step, *_: {"compute": 1 + step / 100, "backward": step / 100}, steps=400)
+    (finding,) = analysis.overall_findings()
+    assert finding.evidence.startswith("compute grows steadily")
+    assert finding.evidence.endswith("mostly in the backward pass")
+    assert finding.cost == pytest.approx(1 - train()[1] / seconds, abs=0.05)
+
+
+def test_no_machine_is_blamed_where_waits_are_unseen():
+    facts = [WorkerFacts(blind_spot="some waits are not timed")] * 4
+    (finding,) = train(on({0, 1, 3}, compute=2), facts=facts)[0].overall_findings()
+    assert (finding.cause, finding.workers) == ("unknown", ())
+    assert finding.evidence.endswith("some waits are not timed")
+
+
+@pytest.mark.parametrize(
+    ("activity", "words"), [("collective", "script's own collectives"), ("shards", "model's shards")]
+)
+def test_other_collectives_are_not_the_exchange_of_gradients(activity, words):
+    (finding,) = train(on(None, exchange=1, lines={line(1): 1, line(7, "wait", activity): 1}))[0].overall_findings()
+    assert (finding.cause, finding.location.line, finding.advice) == ("communication", 7, "")
+    assert words in finding.evidence
 
 
 def test_any_trace_of_anomaly_detection_is_a_finding():

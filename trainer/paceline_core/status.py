@@ -16,6 +16,7 @@ from msgspec import Meta, Struct, field
 from paceline_core import modes, shortfalls
 from paceline_core.advice import Advice
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
+from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.findings import Finding
 
 BOUNDED = Meta(max_length=MAX_NAMES)
@@ -205,6 +206,7 @@ class Status(Document):
     findings: Findings = ()  # For the recent steps, as `verdict` is.
     overall_findings: Findings = ()
     overall_verdict: Verdict | None = None
+    account: Account | None = None  # Of all steps.
     advice: Advice | None = None
     stall: StallStatus | None = None
 

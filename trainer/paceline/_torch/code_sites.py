@@ -2,6 +2,7 @@
 
 import dis
 import gc
+import multiprocessing
 import os
 import sys
 import sysconfig
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from pathlib import Path
-from types import BuiltinFunctionType, CodeType, FrameType, ModuleType
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
 
 import torch
 
@@ -43,6 +44,7 @@ class Site:
     callee: str = ""  # The name of the function that it calls, unless that seems to be an operator of torch.
     uses_torch: bool = False
     loops: tuple[Loop, ...] = ()  # Outermost first. Only the user's are known.
+    is_closure: bool = False  # As the functions of decorators are.
 
 
 class StackReader:
@@ -52,7 +54,7 @@ class StackReader:
         self._thread = thread
         self._sites: dict[tuple[int, int], tuple[Site, CodeType]] = {}  # The code is kept, so that its id stays unique.
         self._folder = os.getcwd() + os.sep
-        main = getattr(sys.modules.get("__main__"), "__package__", None)
+        self._is_stub, main = _main_program()
         self._main_package = f"{main}." if main else None  # An installed program is the user's too.
 
     def read(self) -> tuple[Site, ...]:
@@ -78,14 +80,16 @@ class StackReader:
         is_decoded = owner is Owner.USER or (is_innermost and owner is Owner.LIBRARY)
         callee = _callee(frame, offset) if is_decoded else ""
         loops = _loops(code, offset) if owner is Owner.USER else ()
-        return Site(
-            owner, module, file, line or code.co_firstlineno, function, callee, "torch" in frame.f_globals, loops
-        )
+        is_closure = "<locals>" in code.co_qualname
+        line = line or code.co_firstlineno
+        return Site(owner, module, file, line, function, callee, "torch" in frame.f_globals, loops, is_closure)
 
     def _owner(self, path: str, module: str) -> Owner:
         package = module.partition(".")[0]
         if package == "torch" or path.startswith("<eval_with_key>"):  # This includes the code that it generates.
             return Owner.TORCH
+        if module == "__main__" and (self._is_stub or (path == "<string>" and multiprocessing.parent_process())):
+            return Owner.LIBRARY
         if module.startswith("paceline.examples") or module == "__main__":
             return Owner.USER
         if path.startswith(PACKAGE) or package == "paceline_core":
@@ -122,6 +126,16 @@ def _frames(thread: int) -> list[tuple[FrameType, int]]:
     finally:
         if pauses_collector:
             gc.enable()
+
+
+def _main_program() -> tuple[bool, str | None]:
+    """Return whether `__main__` is only the stub of an installed command, and the package of the program that runs."""
+    main = vars(sys.modules["__main__"])
+    functions = [value for value in list(main.values()) if isinstance(value, FunctionType)]
+    is_command = Path(main.get("__file__") or "").parent.name == "bin" and not Path(main["__file__"]).suffix
+    if is_command and len(functions) == 1 and functions[0].__module__ != "__main__":
+        return True, functions[0].__module__.rpartition(".")[0]
+    return False, main.get("__package__")
 
 
 @lru_cache(maxsize=64)

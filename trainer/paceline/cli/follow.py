@@ -176,7 +176,8 @@ class _Display:
         workers = f"{finding['workers']}: " if finding.get("workers") else ""
         cost = f"it cost{'' if is_final else 's'} {finding['cost']:.0%} of the step time"
         self._print(printable(f"{workers}{finding['evidence']}; {cost}", LONGEST))
-        self._print(printable(f"  {finding['advice']}", LONGEST))
+        if finding.get("advice"):
+            self._print(printable(f"  {finding['advice']}", LONGEST))
 
     def end(self) -> None:
         """Finish a progress bar's line, and repeat the script's warnings."""

@@ -129,6 +129,7 @@ class Attempt:
             "observed_attempt": self.number,
             "started": datetime.fromtimestamp(self._started, UTC).isoformat(timespec="seconds"),
             "duration_seconds": round(time.time() - self._started, 3),
+            "account": status["account"],
             "findings": list(status["overall_findings"]),
             "verdict": status["overall_verdict"],
             "reported": {},

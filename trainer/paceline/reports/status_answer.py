@@ -13,7 +13,7 @@ from paceline_core.status import Status, WorkerStatus
 
 MAX_ROWS = 40  # Maximum rows in the worker table.
 MESSAGE_CHARACTERS = 2000
-MESSAGES = frozenset({"message", "error", "evidence", "advice", "node"})  # Fields that may be that long.
+MESSAGES = frozenset({"message", "error", "evidence", "advice", "node", "notes"})  # Fields that may be that long.
 SCRIPT_VALUES = frozenset({"loss", "reported"})  # Fields that may hold any float.
 Part = TypeVar("Part")
 

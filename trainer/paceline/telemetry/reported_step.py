@@ -63,7 +63,8 @@ class ReportedStep(Message, frozen=True):
         link = sum(map(phases.get, LINK, repeat(0.0)))
         wait = phases.get("wait", 0.0)
         compute = max(SHORTEST_SECONDS, self.wall - data - collection - between - link - wait)
-        values = (compute, data, collection, between, link, wait, self.size, self.server)
+        parts = phases.get("backward", 0.0), phases.get("apply", 0.0)
+        values = (compute, data, collection, between, link, wait, self.size, self.server, *parts)
         if min(values) >= 0 and max(values) <= LONGEST_SECONDS:
             return Work(*values)
         return Work(*(min(max(0.0, value), LONGEST_SECONDS) for value in values))

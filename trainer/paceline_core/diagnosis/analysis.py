@@ -4,11 +4,13 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
-from paceline_core.diagnosis import explanation, samples, what_if
+from paceline_core.diagnosis import account, explanation, samples, what_if
+from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.baseline import Baseline
 from paceline_core.diagnosis.findings import Cause, Finding
+from paceline_core.diagnosis.losses import MIN_COST, Period
 from paceline_core.diagnosis.measurements import Work, WorkerFacts, reporting
-from paceline_core.diagnosis.samples import Lines, Samples, WorkerSamples
+from paceline_core.diagnosis.samples import Lines, Samples, Stack, WorkerSamples
 from paceline_core.diagnosis.slowdowns import Slowdown, Slowdowns
 from paceline_core.diagnosis.what_if import Losses
 
@@ -29,6 +31,7 @@ class Analysis:
         # The samples of some workers when the latest two blocks of steps began. They may be ahead of the steps.
         self._at_blocks = deque[list[Samples]]([[]], maxlen=2)
         self._earlier: Lines = {}
+        self._account: tuple[object, Account | None] = None, None
         self._facts = facts
         self._in_lockstep = in_lockstep
         self._baseline = Baseline()
@@ -59,21 +62,32 @@ class Analysis:
 
     def overall_findings(self) -> list[Finding]:
         """Return the findings for all steps."""
-        slowdowns = self._slowdowns.costing(explanation.MIN_COST * self.whole.seconds)
+        slowdowns = self._slowdowns.costing(MIN_COST * self.whole.seconds)
         return self._explain(self.whole, slowdowns, is_recent=False)
+
+    def account(self) -> Account | None:
+        """Return the account of all steps, or None before the first."""
+        ranks = samples.spread_over(reporting(self._facts))
+        inputs = [self.samples[rank].whole for rank in ranks], [self._facts[rank] for rank in ranks]
+        if inputs != self._account[0]:  # The status is read more often than samples arrive.
+            self._account = inputs, account.of(*inputs)
+        return self._account[1]
 
     def _explain(self, losses: Losses, slowdowns: Mapping[Cause, Slowdown], is_recent: bool) -> list[Finding]:
         def lines(worker: int) -> Lines:
             return self.samples[worker].lines(is_recent)
 
-        period = explanation.Period(losses, self._facts, slowdowns, lines, self._earlier, self._in_lockstep)
+        def stacks(worker: int) -> Mapping[Stack, float]:
+            return self.samples[worker].whole.stacks
+
+        period = Period(losses, self._facts, slowdowns, lines, stacks, self._earlier, self._in_lockstep)
         return explanation.explain(period)
 
     def _block_ended(self, was_slow: bool) -> None:
         """Keep the lines from before a slowdown, which may have started late in the previous block."""
         if self._slowdowns.current is not None and not was_slow:
             before = self._at_blocks[0] or self._at_blocks[-1]
-            self._earlier = samples.mean(each.per_step(each.lines) for each in before)
+            self._earlier = samples.mean(each.divided_lines() for each in before)
         self._at_blocks.append([self.samples[rank].whole for rank in samples.spread_over(reporting(self._facts))])
 
     def _analyze(self, number: int, stages: Mapping[int, Mapping[int, Work]]) -> None:

@@ -74,9 +74,9 @@ class Baseline:
         """Take one more step into account. `stages` holds the work of each stage's workers."""
         for stage, step in stages.items():
             self.stages.setdefault(stage, StageBaseline()).learn(step)
-        self._between.append(lower_quartile(work.between for step in stages.values() for work in step.values()))
+        self._between.append(min(work.between for step in stages.values() for work in step.values()))
 
     @property
     def between(self) -> float:
-        """Return the time between steps that is part of the script's routine: that of at least every fourth step."""
-        return sorted(self._between)[-1 - (len(self._between) - 1) // 4]
+        """Return the time between steps that is part of the script's routine: that of most steps."""
+        return statistics.median_low(self._between)

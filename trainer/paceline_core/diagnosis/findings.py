@@ -51,13 +51,14 @@ class Finding:
     cause: str  # A Cause, unless a newer trainer reported it.
     workers: Ranks  # Empty if no particular worker is at fault.
     node: str | None  # The node that all of these workers run on.
-    cost: Number  # The share of the step time that would be saved without this cause.
+    cost: Number  # This cause's part of the delay, as a share of the step time.
     evidence: str
-    advice: str
+    advice: str  # Empty if no change is known to help.
     stage: int | None = None  # The pipeline stage with the most work.
     since_step: int | None = None  # The step at which all workers became slower than they had been.
     location: Location | None = None  # The innermost line of the user's code, or else of a library.
     worst: int | None = None  # The slowest of the workers.
+    gain: Number | None = None  # The share of the step time that the advice can save.
 
 
 def names(workers: Collection[int]) -> str:

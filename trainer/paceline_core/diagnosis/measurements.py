@@ -2,9 +2,24 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import NamedTuple
 
 THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
+CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
+
+
+class Phase(StrEnum):
+    """A phase of the account."""
+
+    DATA = "data"
+    BETWEEN = "between"
+    FORWARD = "forward"  # With all other work of the script within the step.
+    BACKWARD = "backward"
+    UPDATE = "update"
+    COLLECTION = "collection"
+    LINK = "link"
+    WAIT = "wait"
 
 
 class Work(NamedTuple):
@@ -18,6 +33,14 @@ class Work(NamedTuple):
     wait: float = 0.0
     size: float = 0.0  # The number of elements in the model's inputs, or 0 if that is unknown.
     server: float = 0.0  # Seconds that the slowest server needs for an update, and for the pulls of rows.
+    backward: float = 0.0  # These two are parts of `compute`.
+    update: float = 0.0
+
+    def phases(self) -> dict[Phase, float]:
+        """Return the seconds of each phase."""
+        forward = max(0.0, self.compute - self.backward - self.update)
+        seconds = self.data, self.between, forward, self.backward, self.update, self.collection, self.link, self.wait
+        return dict(zip(Phase, seconds, strict=True))
 
     @property
     def own(self) -> float:
@@ -38,6 +61,11 @@ class CpuUse(NamedTuple):
     threads: int = 1  # For one operator.
     running: float = 0.0
     waiting: float = 0.0
+
+    @property
+    def is_contended(self) -> bool:
+        """Return True if the thread often waits for a CPU."""
+        return self.waiting >= CONTENDED
 
 
 class ScriptSetup(NamedTuple):

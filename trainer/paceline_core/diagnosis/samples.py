@@ -3,18 +3,21 @@
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
-from itertools import islice
+from itertools import accumulate, islice
 from typing import NamedTuple, TypeVar
 
 from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
-from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.findings import Cause, Location
+from paceline_core.diagnosis.measurements import Phase
 
-MAX_DEPTH = 24  # Frames of a stack.
+MAX_DEPTH = 64  # Frames of a stack.
+MODEL = "torch.Module.__call__"  # The frame at which a stack enters a model.
 # The most and the fewest lines or stacks that are kept for one worker, and the budget of all workers together.
 MAX_ENTRIES = 400
 MIN_ENTRIES = 12
 ALL_ENTRIES = 100_000
 PEERS = 16  # This many workers stand for any larger group.
+RARE = 0.1  # A line is new if others, or earlier steps, spend less than this share of its time on it.
 K = TypeVar("K")
 
 
@@ -25,7 +28,8 @@ class Part(StrEnum):
     BETWEEN = "between"
     STEP = "step"
     COLLECTION = "collection"
-    WAIT = "wait"  # For other processes, or while the device still had work.
+    WAIT = "wait"  # For other processes.
+    DEVICE = "device"  # The device had work, so the host's time cost nothing.
 
 
 class Activity(StrEnum):
@@ -40,10 +44,25 @@ class Activity(StrEnum):
     FETCHING = "fetching"  # A DataLoader without processes loads a batch.
     AWAITING_LOADER = "awaiting_loader"
     STARTING_LOADER = "starting_loader"
+    IDLE_LOADER = "idle_loader"  # It hands a finished batch over, or begins an epoch.
+    EVALUATING = "evaluating"  # A pass over a loader without gradients.
+    WRITING = "writing"  # Saving or logging.
+    LAUNCHING = "launching"  # An operator or a model call, for which the device waits.
+    COLLECTIVE = "collective"  # The script's own.
+    SHARDS = "shards"  # A collective of a sharded model.
     PACELINE = "paceline"
 
 
 COMPUTING = (Activity.OPERATOR, Activity.MODEL_CALL)
+USERS = frozenset(Activity) - {Activity.PACELINE}
+PARTS = dict.fromkeys(Phase, Part.STEP) | {
+    Phase.DATA: Part.DATA,
+    Phase.BETWEEN: Part.BETWEEN,
+    Phase.COLLECTION: Part.COLLECTION,
+    Phase.LINK: Part.WAIT,
+    Phase.WAIT: Part.WAIT,
+}
+SAMPLED_PARTS = {Cause.DATA: Part.DATA, Cause.BETWEEN_STEPS: Part.BETWEEN, Cause.GARBAGE_COLLECTION: Part.COLLECTION}
 
 
 class Line(NamedTuple):
@@ -56,27 +75,67 @@ class Line(NamedTuple):
 
 
 Lines = Mapping[Line, float]  # Seconds.
-Stack = tuple[str, ...]  # Outermost first.
+Frames = tuple[str, ...]  # Outermost first.
+
+
+class Stack(NamedTuple):
+    """A stack, and the state of the worker when it was sampled."""
+
+    frames: Frames
+    phase: Phase = Phase.FORWARD
+    activity: Activity = Activity.OPERATOR
+    has_gradients: bool = True
+    is_device_busy: bool = False
 
 
 class Samples(NamedTuple):
-    """The samples of some steps of one worker, which took `seconds` in all."""
+    """Some steps of one worker, which took `seconds` in all: by the clock's `phases`, and as they were sampled."""
 
     steps: int = 0
     seconds: float = 0.0
     lines: Mapping[Line, float] = {}
     stacks: Mapping[Stack, float] = {}
+    phases: Mapping[Phase, float] = {}  # Earlier releases report none.
+    is_on_device: bool = False  # The phases are the device's, while the samples are the host's.
 
     def plus(self, other: "Samples", limit: int) -> "Samples":
         """Return the sum, with at most about `limit` lines and stacks. No time is lost by that."""
-        lines = _bounded(summed(self.lines, other.lines), limit, lambda line, _: Line(line.part, line.activity))
-        stacks = _bounded(summed(self.stacks, other.stacks), limit, _known_caller)
-        return Samples(self.steps + other.steps, self.seconds + other.seconds, lines, stacks)
+        return Samples(
+            self.steps + other.steps,
+            self.seconds + other.seconds,
+            _bounded(summed(self.lines, other.lines), limit, lambda line, _: Line(line.part, line.activity)),
+            _bounded(summed(self.stacks, other.stacks), limit, _known_caller),
+            summed(self.phases, other.phases),
+            self.is_on_device or other.is_on_device,
+        )
 
-    def per_step(self, weights: Mapping[K, float]) -> dict[K, float]:
-        """Scale the weights of the lines or the stacks, so that they add up to the mean step."""
-        total = sum(weights.values()) * self.steps
-        return {key: weight / total * self.seconds for key, weight in weights.items()} if total > 0 else {}
+    def divided_lines(self) -> Lines:
+        """Divide each part of the mean step among its lines. A device's idle time is as long as it was sampled."""
+        if not (self.steps and self.phases):
+            return _scaled(self.lines, self.steps and self.seconds / self.steps)
+        divided: dict[Line, float] = {}
+        for part in Part:
+            own = select(self.lines, [part])
+            seconds = sum(seconds for phase, seconds in self.phases.items() if PARTS[phase] is part)
+            if self.is_on_device:
+                seconds = min(sum(own.values()), self.seconds if part is Part.DEVICE else seconds)
+            divided |= _scaled(own, seconds / self.steps)
+        return divided
+
+    def divided_stacks(self) -> dict[Stack, float]:
+        """Divide each phase of the mean step among its stacks. The host's stacks do not say what a device runs."""
+        if not (self.steps and self.phases):
+            return _scaled(self.stacks, self.steps and self.seconds / self.steps)
+        divided: dict[Stack, float] = {}
+        for phase, seconds in self.phases.items():
+            own = {stack: weight for stack, weight in self.stacks.items() if stack.phase is phase and weight > 0}
+            of_host = {stack: weight for stack, weight in own.items() if not stack.is_device_busy}
+            host = min(seconds, sum(of_host.values())) if self.is_on_device or not own else seconds
+            divided |= _scaled(of_host, host / self.steps)
+            rest = {stack: weight for stack, weight in own.items() if stack.is_device_busy and MODEL in stack.frames}
+            unseen = Stack((), phase, is_device_busy=self.is_on_device)
+            divided |= _scaled(rest or {unseen: 1.0}, (seconds - host) / self.steps)
+        return divided
 
 
 class WorkerSamples:
@@ -97,7 +156,7 @@ class WorkerSamples:
     def lines(self, is_recent: bool) -> Lines:
         """Return each line's seconds per step."""
         samples = self._previous.plus(self._current, 2 * self._limit) if is_recent else self.whole
-        return samples.per_step(samples.lines)
+        return samples.divided_lines()
 
 
 def limit_for(world_size: int) -> int:
@@ -146,6 +205,49 @@ def by_location(lines: Lines) -> list[tuple[Line, float]]:
     return sorted(((main[location], seconds) for location, seconds in totals.items()), key=lambda item: -item[1])
 
 
+def of_cause(cause: Cause, lines: Lines) -> Lines:
+    """Return the lines of the part that a cause is timed in."""
+    return select(lines, [SAMPLED_PARTS[cause]], USERS) if cause in SAMPLED_PARTS else {}
+
+
+def other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
+    """Return the time inside the step that a slower machine would not explain, because it stretches all lines alike.
+
+    Operators count only on a line that is hardly run otherwise. A CPU limit stretches lines unevenly, so under it
+    that applies to all other code, and operators never count.
+    """
+    if not usual:
+        return {}
+    stretch = _stretch(*(_totals(select(each, [Part.STEP], COMPUTING)) for each in (lines, usual)))
+    lines = select(lines, [Part.STEP], USERS - {Activity.MODEL_CALL, Activity.LAUNCHING})
+    own = _totals(lines)
+    known = _totals(usual)
+    operator_limit, limit = (0.0, RARE) if is_throttled else (RARE, 1.0)
+    other = {}
+    for line, seconds in lines.items():
+        explained = stretch * known.get(line.location, 0.0) / own[line.location] if line.location and seconds else 1.0
+        if explained < (operator_limit if line.activity is Activity.OPERATOR else limit):
+            other[line] = seconds * (1 - explained)
+    return other
+
+
+def _totals(lines: Lines) -> dict[Location | None, float]:
+    return {line.location: seconds for line, seconds in by_location(lines)}
+
+
+def _stretch(own: Mapping[Location | None, float], usual: Mapping[Location | None, float]) -> float:
+    """Return how many times as long as usual the lines take: the median over the usual time, and at least 1."""
+    ratios = sorted((own.get(location, 0.0) / seconds, seconds) for location, seconds in usual.items() if seconds)
+    passed = accumulate(seconds for _, seconds in ratios)
+    half = sum(usual.values()) / 2
+    return next((max(1.0, ratio) for (ratio, _), total in zip(ratios, passed, strict=True) if total >= half), 1.0)
+
+
+def _scaled(weights: Mapping[K, float], seconds: float) -> dict[K, float]:
+    total = sum(weights.values())
+    return {key: weight / total * seconds for key, weight in weights.items()} if total > 0 and seconds > 0 else {}
+
+
 def _bounded(table: dict[K, float], limit: int, coarse: Callable[[K, Mapping[K, float]], K]) -> dict[K, float]:
     """Merge a full table's small entries into coarser ones. The room that this leaves lets a new entry grow."""
     if len(table) <= limit:
@@ -154,14 +256,18 @@ def _bounded(table: dict[K, float], limit: int, coarse: Callable[[K, Mapping[K, 
     kept = {key: table[key] for key in ranked[: limit // 2]}
     for key in ranked[limit // 2 :]:
         merged = coarse(key, kept)
+        if merged not in kept and len(kept) >= limit * 3 // 4:
+            merged = coarse(key, {})
         kept[merged] = kept.get(merged, 0.0) + table[key]
     return kept
 
 
 def _known_caller(stack: Stack, kept: Mapping[Stack, float]) -> Stack:
-    """Return the longest start of a stack that it shares with one of the largest."""
-    longest: Stack = ()
-    for other in islice(kept, MIN_ENTRIES // 2):
-        while len(longest) < len(stack) and stack[: len(longest) + 1] == other[: len(longest) + 1]:
-            longest = stack[: len(longest) + 1]
-    return longest
+    """Return the longest start of a stack that it shares with one of the largest of its phase."""
+    frames = stack.frames
+    length = 0
+    for other in islice((each for each in kept if each.phase is stack.phase), MIN_ENTRIES):
+        while length < len(frames) and frames[: length + 1] == other.frames[: length + 1]:
+            length += 1
+    in_model = (MODEL,) if MODEL in frames[length:] else ()
+    return stack._replace(frames=frames[:length] + in_model)

@@ -10,13 +10,14 @@ import operator
 import statistics
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from paceline_core.diagnosis.baseline import Baseline, lower_quartile
 from paceline_core.diagnosis.findings import Cause
-from paceline_core.diagnosis.measurements import Work
+from paceline_core.diagnosis.measurements import Phase, Work
 
+FREEZE = 0.5  # A worker freezes if it alone costs this share of a step.
 # The causes that can make one worker later than another.
 PER_WORKER = (
     Cause.COMPUTE,
@@ -39,6 +40,8 @@ class StepLosses(NamedTuple):
     shared: dict[Cause, float]  # What all workers lost alike.
     routine: dict[Cause, float]  # The compute time and the time between steps of the ideal step.
     size: float  # The mean input size.
+    periodic: float  # The time between steps that all workers have beyond that of most steps.
+    phases: Mapping[Phase, float]  # Of the worker that computed least.
 
 
 def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_lockstep: bool) -> StepLosses:
@@ -51,13 +54,13 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
     works = [work for step in stages.values() for work in step.values()]
     excess, compute = _compute_excess(stages, baseline)
     link = lower_quartile(work.link for work in works)
-    between = baseline.between
+    between = min(work.between for work in works)
+    excess[Cause.BETWEEN_STEPS] = [work.between - between for work in works]
     excess[Cause.SEND] = [work.link - link for work in works]
     shared = {}
     for cause, values in (
         (Cause.DATA, [work.data for work in works]),
         (Cause.GARBAGE_COLLECTION, [work.collection for work in works]),
-        (Cause.BETWEEN_STEPS, [work.between - between for work in works]),
     ):
         shared[cause] = least = max(0.0, min(values))
         excess[cause] = [value - least for value in values]
@@ -75,7 +78,9 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
         shared[Cause.COMMUNICATION] = exchange - shared[Cause.SERVER]
     routine = {Cause.COMPUTE: compute, Cause.BETWEEN_STEPS: between}
     size = sum([work.size for work in works]) / len(works)
-    return StepLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size)
+    periodic = max(0.0, between - baseline.between)
+    phases = min(works, key=lambda work: work.compute).phases()
+    return StepLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size, periodic, phases)
 
 
 def _compute_excess(
@@ -131,16 +136,18 @@ class Losses:
     excess: dict[Cause, list[float]]
     squares: dict[Cause, list[float]]  # Of the excess, to tell a slow worker from chance.
     lost: dict[Cause, list[float]]
+    freezes: dict[Cause, list[float]]  # Numbers of steps.
     shared: Counter[Cause] = field(default_factory=Counter)
     compute: float = 0.0  # The ideal compute time.
     seconds: float = 0.0
     steps: int = 0
+    periodic: float = 0.0
 
     @classmethod
     def empty(cls, world_size: int) -> "Losses":
         """Return the sum of no steps."""
-        excess, squares, lost = ({cause: [0.0] * world_size for cause in PER_WORKER} for _ in range(3))
-        return cls(excess, squares, lost)
+        excess, squares, lost, freezes = ({cause: [0.0] * world_size for cause in PER_WORKER} for _ in range(4))
+        return cls(excess, squares, lost, freezes)
 
     def add(self, step: StepLosses) -> None:
         """Add a step."""
@@ -153,26 +160,30 @@ class Losses:
                     excess[worker] += value
                     squares[worker] += value * value
                     lost[worker] += cost
+                    if cost >= FREEZE * step.seconds:
+                        self.freezes[cause][worker] += 1
         self.shared.update(step.shared)
         self.compute += step.routine[Cause.COMPUTE]
         self.seconds += step.seconds
         self.steps += 1
+        self.periodic += step.periodic
 
     def since(self, earlier: "Losses") -> "Losses":
         """Return the sum of the steps that were added after `earlier` was copied."""
-        excess, squares, lost = (
+        excess, squares, lost, freezes = (
             {cause: list(map(operator.sub, now[cause], then[cause])) for cause in PER_WORKER}
-            for now, then in ((self.excess, earlier.excess), (self.squares, earlier.squares), (self.lost, earlier.lost))
+            for now, then in zip(self.tables(), earlier.tables(), strict=True)
         )
         shared = self.shared.copy()
         shared.subtract(earlier.shared)
         totals = self.compute - earlier.compute, self.seconds - earlier.seconds, self.steps - earlier.steps
-        return Losses(excess, squares, lost, shared, *totals)
+        return Losses(excess, squares, lost, freezes, shared, *totals, self.periodic - earlier.periodic)
 
     def copy(self) -> "Losses":
         """Return a copy that later steps do not change."""
-        excess, squares, lost = (
-            {cause: values.copy() for cause, values in table.items()}
-            for table in (self.excess, self.squares, self.lost)
-        )
-        return Losses(excess, squares, lost, self.shared.copy(), self.compute, self.seconds, self.steps)
+        excess, squares, lost, freezes = ({cause: own.copy() for cause, own in each.items()} for each in self.tables())
+        return replace(self, excess=excess, squares=squares, lost=lost, freezes=freezes, shared=self.shared.copy())
+
+    def tables(self) -> tuple[dict[Cause, list[float]], ...]:
+        """Return the sums that each worker has."""
+        return self.excess, self.squares, self.lost, self.freezes

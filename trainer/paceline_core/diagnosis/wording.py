@@ -1,23 +1,23 @@
-"""Word a loss as a finding. The advice follows from what was seen, and never repeats what is already set."""
+"""Word a loss as a finding."""
 
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import replace
 
-from paceline_core.diagnosis import samples
+from paceline_core.diagnosis import account, remedies, samples
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding
-from paceline_core.diagnosis.measurements import WorkerFacts, reporting
-from paceline_core.diagnosis.samples import Activity, Line, Lines
-from paceline_core.diagnosis.slowdowns import Slowdown
+from paceline_core.diagnosis.losses import Kind, Loss, Period
+from paceline_core.diagnosis.measurements import Phase, WorkerFacts, reporting
+from paceline_core.diagnosis.remedies import FREE_CPU, Seen
+from paceline_core.diagnosis.samples import Activity, Line, Stack
 from paceline_core.diagnosis.what_if import Losses
 
 POWER_LIMIT = "its power limit"  # As workers report it in `gpu_limits`.
-CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
 CLOCK_SHARE = 0.25  # A GPU's lower clock is evidence if it explains this share of the extra compute.
 NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
 NAMED_COST = 0.03  # and this share of the step.
 
-PARTS = {
+PARTS: dict[Cause | Kind, str] = {
     Cause.COMPUTE: "compute",
     Cause.DATA: "data loading",
     Cause.SEND: "sending and receiving",
@@ -26,71 +26,63 @@ PARTS = {
     Cause.SCRIPT: "the script's own code",
     Cause.COMMUNICATION: "the exchange of gradients",
     Cause.SERVER: "the slowest server's work",
+    Kind.COLLECTIVES: "waiting in the script's own collectives",
+    Kind.SHARDS: "gathering and reducing the model's shards",
 }
-OF_NOBODY = {
+GROWN_PHASES: dict[Phase | None, str] = {Phase.BACKWARD: "the backward pass", Phase.UPDATE: "the optimizer"}
+OF_NOBODY: dict[Cause | Kind, str] = {
     Cause.UNEVEN_BATCHES: "whoever has the largest input is last, by {} per step",
     Cause.UNEVEN_STAGES: "one pipeline stage after another is last, by {} per step",
     Cause.GARBAGE_COLLECTION: "Python's garbage collector holds up the workers for {} per step",
     Cause.BETWEEN_STEPS: "the script's work between steps takes {} per step on average",
     Cause.SCRIPT: "the script's own code takes {} per step",
     Cause.UNKNOWN: "one worker after another is last, by {} per step",
+    Kind.ANOMALY_DETECTION: (
+        "autograd's anomaly detection takes {} per step, plus checks in the backward pass that often cost much more"
+    ),
+    Kind.COMPILING: "torch.compile compiles again after the first steps, for {} per step on average",
+    Kind.LAUNCHING: "the GPU waits for the host to launch its operators for {} per step",
+    Kind.NEEDLESS_EXCHANGES: (
+        "the gradients are exchanged {script.exchanges} times in each step, and not only after the last backward pass"
+    ),
 }
-ADVICE = {
-    Cause.COMPUTE: "Check what changed at that step: the script's work, or the load and cooling of the nodes.",
-    Cause.SEND: "Check the node's network link, and what else uses it.",
-    Cause.UNEVEN_STAGES: "Move layers from this stage to the others.",
-    Cause.BETWEEN_STEPS: "Do this work less often or in the background. If it prepares batches, move it to the loader.",
-    Cause.SCRIPT: "Do this work less often, in the background, or with tensor operations.",
-    Cause.SERVER: "Give the servers more CPUs, or raise parameterServer.replicas.",
-    Cause.UNKNOWN: "Record a few steps with paceline profile, and compare the slow ones with the others.",
-}
-VECTORIZE = "Replace this Python code with a few operations on whole tensors, or compute its result once."
-SLOW_MACHINE = "Check what else runs on the node, or move the worker."
-RAISE_CPU_LIMIT = "Raise the pod's CPU limit, or remove it and keep the request."
-COOL_GPU = "Check the GPU's cooling and power limit with nvidia-smi -q."
 
 
-@dataclass(frozen=True)
-class Loss:
-    """The seconds that one cause has cost, and the lines on which they were sampled, in seconds per step."""
-
-    cause: Cause
-    seconds: float
-    lines: Lines = field(default_factory=dict)
-    gaps: Mapping[int, float] = field(default_factory=dict)  # The workers at fault, with their excess per step.
-    slowdown: Slowdown | None = None
-    setting: tuple[str, str] | None = None  # The evidence and the advice, if a setting is the cause.
-
-
-def finding(loss: Loss, losses: Losses, facts: Sequence[WorkerFacts]) -> Finding:
-    """Return the finding for one part of these losses."""
+def finding(loss: Loss, period: Period) -> Finding:
+    """Return the finding for one of a period's losses."""
+    losses, facts = period.losses, period.facts
     worst = max(loss.gaps, key=loss.gaps.__getitem__, default=None)
-    own = facts[reporting(facts)[0] if worst is None else worst]
+    rank = reporting(facts)[0] if worst is None else worst
+    own = facts[rank]
     per_step = loss.seconds / losses.steps
+    step = losses.seconds / losses.steps
     line, seconds = next(iter(samples.by_location(loss.lines)), (None, 0.0))
-    if seconds < max(NAMED_SHARE * sum(loss.lines.values()), NAMED_COST * losses.seconds / losses.steps):
+    if seconds < max(NAMED_SHARE * sum(loss.lines.values()), NAMED_COST * step) or loss.kind is Kind.ANOMALY_DETECTION:
         line = None
-    if loss.setting is not None:
-        evidence, advice = loss.setting
-    elif loss.gaps:
-        evidence, advice = _of_workers(loss, losses, own, facts, _advice(loss, line, own))
-    else:
-        evidence, advice = _of_nobody(loss, per_step, own), _advice(loss, line, own)
+    evidence, kind = (
+        _of_workers(loss, losses, own, facts) if loss.gaps else (_of_nobody(loss, per_step, own), loss.kind)
+    )
+    seen = Seen(replace(loss, kind=kind), min(1.0, per_step / step), step, line, own)
+    advice, gain = remedies.advice(seen)
+    if loss.cause is Cause.DATA and not advice:
+        evidence += _of_loader(seen)
     if line is not None:
-        share = min(1.0, min(seconds, per_step) * losses.steps / losses.seconds)
-        evidence += f"; {line.location}, takes {share:.0%} of a step" + (f" in {line.call}" if line.call else "")
+        share = min(seen.cost, seconds / step)
+        call = _call(line, period.stacks(rank))
+        evidence += f"; {line.location}, takes {share:.0%} of a step" + (f" in {call}" if call else "")
     nodes = {facts[worker].node for worker in loss.gaps}
     return Finding(
         loss.cause,
         tuple(loss.gaps),
         nodes.pop() if len(nodes) == 1 else None,
-        min(1.0, loss.seconds / losses.seconds),
+        seen.cost,
         evidence,
         advice,
         stage=own.stage if loss.gaps and loss.cause is Cause.UNEVEN_STAGES else None,
         since_step=loss.slowdown.step if loss.slowdown else None,
         location=line.location if line else None,
         worst=worst,
+        gain=gain,
     )
 
 
@@ -99,28 +91,49 @@ def duration(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
+def _call(line: Line, stacks: Mapping[Stack, float]) -> str:
+    """Return the deepest function under a line that holds most of its time."""
+    assert line.location is not None, "only a named line has a call"
+    frame = f"{line.location.function} ({line.location.file}:{line.location.line})"
+    under = {
+        stack: seconds
+        for stack, seconds in stacks.items()
+        if (samples.PARTS[stack.phase], stack.activity) == (line.part, line.activity) and frame in stack.frames
+    }
+    function, place = account.main_function(under)
+    return function if frame.endswith(f"({place})") and function != line.location.function else line.call
+
+
+def _of_loader(seen: Seen) -> str:
+    """Say why more loader processes would not help, if that is known."""
+    if seen.mostly(Activity.IDLE_LOADER):
+        return ", although the loader's processes keep up"
+    free = seen.facts.free_cpus
+    return ", and no CPU is free for loading" if free is not None and free < FREE_CPU else ""
+
+
 def _of_workers(
-    loss: Loss, losses: Losses, worst: WorkerFacts, facts: Sequence[WorkerFacts], advice: str
-) -> tuple[str, str]:
+    loss: Loss, losses: Losses, worst: WorkerFacts, facts: Sequence[WorkerFacts]
+) -> tuple[str, Kind | None]:
     cause = loss.cause
     gap = statistics.fmean(loss.gaps.values())
     if cause is Cause.UNEVEN_STAGES:
         longer = duration(max(loss.gaps.values()))
-        return f"pipeline stage {worst.stage} computes {longer} longer per step than the others", advice
+        return f"pipeline stage {worst.stage} computes {longer} longer per step than the others", None
     evidence = f"{PARTS[cause]} takes {duration(gap)} longer per step than on the other workers"
     if cause is Cause.COMPUTE and losses.compute > 0:
         evidence += f" ({1 + gap * losses.steps / losses.compute:.1f} times as long)"
     if cause in MACHINE_CAUSES and worst.is_throttled:
         throttled = f"the CPU limit throttles it in {worst.throttled:.0%} of the scheduler's periods"
-        return f"{evidence}, and {throttled}", RAISE_CPU_LIMIT
+        return f"{evidence}, and {throttled}", None
     if cause is not Cause.COMPUTE:
-        return evidence, advice
+        return evidence, None
     clocks = [each.gpu_clock for rank, each in enumerate(facts) if each.gpu_clock and rank not in loss.gaps]
     if held := _held_clock(worst, clocks, gap * losses.steps / losses.compute if losses.compute > 0 else 0.0):
-        return f"{evidence}, and {held}", COOL_GPU
-    if worst.cpu.waiting >= CONTENDED:
+        return f"{evidence}, and {held}", Kind.HELD_CLOCK
+    if worst.cpu.is_contended:
         evidence += f", and it waits for a CPU for {worst.cpu.waiting:.0%} of the time"
-    return evidence, SLOW_MACHINE
+    return evidence, None
 
 
 def _held_clock(worker: WorkerFacts, others: Sequence[int], extra: float) -> str | None:
@@ -140,65 +153,36 @@ def _held_clock(worker: WorkerFacts, others: Sequence[int], extra: float) -> str
 
 
 def _of_nobody(loss: Loss, per_step: float, facts: WorkerFacts) -> str:
-    cause = loss.cause
-    if cause is Cause.SERVER and facts.slowest_server is not None:
+    subject = loss.kind or loss.cause
+    cpu = facts.cpu
+    if subject is Kind.TOO_FEW_CPUS:
+        return (
+            f"{_count(cpu.processes, 'process', 'processes')} with {_count(cpu.threads, 'thread', 'threads')} in each "
+            f"worker must share {_count(cpu.available, 'CPU', 'CPUs')}, so a worker waits for a CPU for "
+            f"{cpu.waiting:.0%} of the time"
+        )
+    part = PARTS.get(subject, "")
+    if subject is Cause.SERVER and facts.slowest_server is not None:
         part = f"the work of ps-{facts.slowest_server}, the slowest server,"
-    else:
-        part = PARTS.get(cause, "")
-    if (slowdown := loss.slowdown) is not None:
-        part = part if slowdown.cause is cause else PARTS[slowdown.cause]
-        times = f"{duration(slowdown.after)} per step instead of {duration(slowdown.before)}"
-        return f"since step {slowdown.step}, {part} takes {times}"
-    if cause not in OF_NOBODY:
+    if subject is Cause.COMMUNICATION and facts.blind_spot:
+        part = "waiting for one another"
+    if part and (slowdown := loss.slowdown) is not None:
+        part = part if slowdown.cause is loss.cause else PARTS[slowdown.cause]
+        before, after = duration(slowdown.before), duration(slowdown.after)
+        where = f", mostly in {GROWN_PHASES[slowdown.phase]}" if slowdown.is_in_torch else ""
+        if slowdown.is_steady:
+            return f"{part} grows steadily, from {before} to {after} per step{where}"
+        return f"since step {slowdown.step}, {part} takes {after} per step instead of {before}{where}"
+    if subject not in OF_NOBODY:
         return f"{part} holds up all workers for {duration(per_step)} per step"
-    evidence = OF_NOBODY[cause].format(duration(per_step))
-    if cause is Cause.UNKNOWN and facts.cpu.waiting >= CONTENDED:
-        return f"{evidence}, and other programs keep them waiting for a CPU"
-    return evidence + ", and the measurements do not say why" * (cause is Cause.UNKNOWN)
+    evidence = OF_NOBODY[subject].format(duration(per_step), script=facts.script)
+    if subject is not Cause.UNKNOWN:
+        return evidence
+    if facts.blind_spot:
+        return f"the workers' own work differs by {duration(per_step)} per step, but none is named: {facts.blind_spot}"
+    why = "other programs keep them waiting for a CPU" if cpu.is_contended else "the measurements do not say why"
+    return f"{evidence}, and {why}"
 
 
-def _advice(loss: Loss, line: Line | None, facts: WorkerFacts) -> str:
-    script = facts.script
-    match loss.cause:
-        case Cause.DATA:
-            return _for_loader(loss.lines, facts)
-        case Cause.GARBAGE_COLLECTION if line is not None and line.call == "gc.collect":
-            return "Remove this call of gc.collect(), or make it rarely and in the same step on all workers."
-        case Cause.GARBAGE_COLLECTION if facts.is_observed:
-            return "Call gc.disable(), and gc.collect() in the same step on all workers, such as every hundredth."
-        case Cause.UNKNOWN if facts.is_observed:
-            return "Record a few steps with torch.profiler, and compare the slow ones with the others."
-        case Cause.GARBAGE_COLLECTION if script.collects_together:
-            return "Raise workers.collectGarbageEverySteps, or keep fewer Python objects."
-        case Cause.GARBAGE_COLLECTION:
-            return "Make all workers collect together and rarely, with workers.collectGarbageEverySteps."
-        case Cause.UNEVEN_BATCHES if script.shards_data and not script.balances_lengths:
-            return "Give the workers equal work in each step with paceline.shard(loader, lengths=...)."
-        case Cause.UNEVEN_BATCHES if script.balances_lengths:
-            return "Check that the lengths given to paceline.shard() match the work, or split the longest samples."
-        case Cause.UNEVEN_BATCHES:
-            return "Give the workers equal work in each step, with a sampler that groups the samples by length."
-        case Cause.COMMUNICATION:
-            accumulation = "more accumulation steps" if script.backward_passes > 1 else "gradient accumulation"
-            return f"Do more work per exchange, with larger batches or {accumulation}."
-        case Cause.SCRIPT if line is not None and line.activity is Activity.PYTHON_LOOP:
-            return VECTORIZE
-    return ADVICE[loss.cause]
-
-
-def _for_loader(lines: Lines, facts: WorkerFacts) -> str:
-    totals = samples.summed(*({line.activity: seconds} for line, seconds in lines.items()))
-    activity = max(totals, key=totals.__getitem__, default=None)
-    processes = facts.script.loader_processes
-    if activity is Activity.STARTING_LOADER and facts.script.has_persistent_loader:
-        return "The loader's processes start again and again. Create the DataLoader once, before the loop."
-    if activity is Activity.STARTING_LOADER:
-        return "The loader's processes start again in each epoch. Set the DataLoader's persistent_workers=True."
-    if activity in (Activity.AWAITING_LOADER, Activity.FETCHING) and facts.cpu.waiting >= CONTENDED:
-        return "No CPU is free for loading. Make a sample cheaper to load, or give the workers more CPUs."
-    if activity is Activity.AWAITING_LOADER:
-        above = f" above {processes}" if processes else ""
-        return f"Raise the DataLoader's num_workers{above}, or make a sample cheaper to load."
-    if activity is Activity.FETCHING:
-        return "Set the DataLoader's num_workers, so that it loads the next batches during the step."
-    return "Load the next batches during the step, as a DataLoader does with enough num_workers."
+def _count(number: int, one: str, several: str) -> str:
+    return f"{number} {one if number == 1 else several}"

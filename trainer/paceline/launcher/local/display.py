@@ -12,7 +12,7 @@ from rich.live import Live
 from rich.markup import escape
 from rich.spinner import Spinner
 
-from paceline.reports import formatting
+from paceline.reports import account_text, formatting
 from paceline.reports import status_answer as answers
 from paceline.reports.status_answer import selection
 from paceline.reports.worker_table import legend, table
@@ -20,9 +20,10 @@ from paceline.telemetry import json_text
 from paceline.terminal.standard_console import standard_console
 from paceline.terminal.text import own_command, printable
 from paceline_core import shortfalls
+from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.findings import Finding
 from paceline_core.errors import SpecError
-from paceline_core.status import LossNotFinite, Status, Verdict
+from paceline_core.status import GoodputStatus, LossNotFinite, Status, Verdict
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
 # every GROWS_SECONDS, up to MAX_PLAIN_SECONDS.
@@ -252,6 +253,10 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     """Return the lines that are printed at the end of a run."""
     when = "in" if result["result"] == "Succeeded" else "after"
     lines = [f"{result['result']} {when} {result['duration_seconds']:.1f} s"]
+    if result.get("account"):
+        spent = answers.read_part(GoodputStatus, result["goodput"]) if result.get("goodput") else None
+        steps = max((worker.get("step", 0) for worker in result["workers"]), default=0)
+        lines += account_text.lines(answers.read_part(Account, result["account"]), steps, spent)
     reported = {k: v for k, v in result["reported"].items() if k != "loss"}
     lines += [f"{name} {formatting.figure(value)}" for name, value in reported.items()]
     lines += [

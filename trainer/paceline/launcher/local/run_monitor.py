@@ -401,6 +401,7 @@ class RunMonitor:
             **self._history.shortfalls(status),
             "save_error": (status.get("checkpoint") or {}).get("error"),
             "workers": workers,
+            "account": status.get("account"),
             "findings": status.get("overall_findings", []),
             "verdict": status.get("overall_verdict"),
             "goodput": self._history.goodput(status.get("goodput")),

@@ -16,7 +16,7 @@ from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import Analysis
 from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.measurements import WorkerFacts, reporting
-from paceline_core.diagnosis.samples import Samples
+from paceline_core.diagnosis.samples import Samples, Stack
 from paceline_core.knobs import Knobs
 from paceline_core.status import Status, Verdict
 
@@ -70,7 +70,7 @@ class Diagnosis:
         views = [_view(None, [sampled[rank] for rank in samples.spread_over(others)])]
         if slow is not None and slow.worst is not None:
             views.insert(0, _view(slow.worst, [sampled[slow.worst]]))
-        return [view for view in views if view["stacks"]]
+        return [view for view in views if view["lines"]]
 
     def export(self, now: float) -> None:
         """Update the metrics with the findings for the recent steps. `now` is Unix time."""
@@ -90,6 +90,7 @@ class Diagnosis:
         with self._lock:
             status.findings = tuple(self._analysis.recent_findings())
             status.overall_findings = tuple(self._analysis.overall_findings())
+            status.account = self._analysis.account()
             straggler = self._recent_straggler(status.findings, now)
             status.verdict = _verdict(straggler, recent, self._since)
             status.overall_verdict = _verdict(self._worst(status.overall_findings, None), whole)
@@ -124,17 +125,18 @@ class Diagnosis:
 
 def _view(worker: int | None, sampled: Sequence[Samples]) -> dict[str, Any]:
     """Return the mean of some workers' samples, in seconds per step."""
-    lines = samples.mean(each.per_step(each.lines) for each in sampled)
-    stacks = samples.mean(each.per_step(each.stacks) for each in sampled)
-    bounded = Samples(stacks=stacks).plus(Samples(), samples.MAX_ENTRIES).stacks
+    lines = samples.mean(each.divided_lines() for each in sampled)
+    stacks = samples.mean(each.divided_stacks() for each in sampled)
+    joined = samples.summed(*({Stack(stack.frames): seconds} for stack, seconds in stacks.items()))
+    bounded = Samples(stacks=joined).plus(Samples(), samples.MAX_ENTRIES).stacks
     return {
         "worker": worker,
-        "step_seconds": sum(lines.values()),
+        "step_seconds": sum(stacks.values()),
         "lines": [
             {"location": line.location and asdict(line.location), "call": line.call, "part": line.part, "seconds": own}
             for line, own in samples.by_location(lines)[:SHOWN_LINES]
         ],
-        "stacks": [{"frames": stack, "seconds": seconds} for stack, seconds in bounded.items()],
+        "stacks": [{"frames": stack.frames, "seconds": seconds} for stack, seconds in bounded.items()],
     }
 
 

@@ -1,24 +1,29 @@
 """Sum a worker's samples by line and by stack, in the control client's thread."""
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from paceline._torch.code_sites import MAX_SITES, Loop
+from paceline._torch.code_sites import MAX_SITES, Loop, Site
 from paceline.telemetry.reported_step import LINK
 from paceline.telemetry.worker import stack_rules
 from paceline.telemetry.worker.collector_pauses import Pause
+from paceline.telemetry.worker.loader_samples import LoaderState
 from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.stack_rules import Reading
 from paceline.telemetry.worker.stack_sampler import Sample
-from paceline_core.diagnosis.samples import COMPUTING, Activity, Line, Part, Samples, Stack
+from paceline_core.diagnosis.measurements import Phase, Work
+from paceline_core.diagnosis.samples import COMPUTING, PARTS, Activity, Line, Part, Samples, Stack, summed
 
 MIN_SAMPLES = 8  # Of a line or loop, before it can be called a Python loop.
 # The interpreter's shares of the time above which Python limits a line, and a loop.
 PYTHON_LINE = 0.6
 PYTHON_LOOP = 0.25
 OPERATOR_LOOP = 0.12  # The same for a loop that calls operators itself. Even a tiny one mostly runs without the GIL.
-KEEPS_UP = 0.1  # A device keeps up with the host if it ends a phase this little later, as a share of the phase.
+PHASES = {"data": Phase.DATA, "backward": Phase.BACKWARD, "apply": Phase.UPDATE, "checkpoint": Phase.BETWEEN}
+LOADER_STATES = {LoaderState.STARTING: Activity.STARTING_LOADER, LoaderState.REFILLING: Activity.IDLE_LOADER}
+# An evaluation's time has these causes of its own.
+NOT_EVALUATION = (Activity.STARTING_LOADER, Activity.COMPILING, Activity.WRITING, Activity.PACELINE)
 
 
 class SampleTotals:
@@ -29,49 +34,68 @@ class SampleTotals:
         self._seen = Counter[object]()
         self._ran_python = Counter[object]()
         self._training_loops = set[Loop]()
-        self._pending: list[tuple[Sample, Reading, Part, bool]] = []
+        self._pending: list[tuple[Sample, Reading, Phase]] = []
         self._steps = 0
-        self._seconds = 0.0
+        self._phases: dict[Phase, float] = {}
+        self._is_on_device = False
 
-    def add(self, queued: Step, ran: Step, samples: Sequence[Sample], pauses: Sequence[Pause]) -> None:
-        """Add a step, with the times at which the host `queued` it and those at which the device `ran` it."""
+    def add(
+        self,
+        queued: Step,
+        work: Work,
+        samples: Sequence[Sample],
+        pauses: Sequence[Pause],
+        waits: Mapping[tuple[Site, ...], float],
+    ) -> None:
+        """Add a step, with the host's times, its true `work`, and the seconds of the stacks that have waited."""
         self._steps += 1
-        self._seconds += queued.wall
-        if not samples:
-            return
+        self._phases = summed(self._phases, work.phases())
+        self._is_on_device = queued.device is not None
         first_forward = next((start for phase, start in queued.marks if phase == "forward"), 0.0)
-        device = None if ran is queued else DeviceLag(queued, ran)
-        for sample in (sample for sample in samples if sample.stack):
-            part = _part(sample, first_forward, pauses)
-            reading = stack_rules.read(sample.stack, part is Part.BETWEEN, sample.has_evaluated)
-            if reading.is_waiting or (device and device.is_behind(sample.due)):
-                part = Part.WAIT
-            self._learn(reading, sample, part)
-            self._pending.append((sample, reading, part, device is None or device.keeps_up(sample.due)))
+        for sample in samples:
+            reading = stack_rules.read(sample.stack, sample.has_gradients)
+            phase = Phase.WAIT if reading.wait else _phase(sample, first_forward, pauses)
+            self._learn(reading, sample, PARTS[phase])
+            if not (waits and phase is Phase.WAIT):
+                self._pending.append((sample, reading, phase))
+        for stack, seconds in waits.items():
+            reading = stack_rules.read(stack)._replace(wait=stack_rules.wait_in(stack))
+            self._pending.append((Sample(0.0, 0.0, seconds, stack, "wait"), reading, Phase.WAIT))
+        if (waits or self._is_on_device) and (exchange := work.wait - sum(waits.values())) > 0:
+            self._pending.append((Sample(0.0, 0.0, exchange, (), "wait"), Reading(), Phase.WAIT))
 
     def take(self) -> Samples:
         """Return the sums since the last call."""
         lines = defaultdict[Line, float](float)
         stacks = defaultdict[Stack, float](float)
-        for sample, reading, part, keeps_up in self._pending:
-            activity = reading.activity
-            if activity is Activity.AWAITING_LOADER and sample.is_loader_new:
-                activity = Activity.STARTING_LOADER
-            elif keeps_up and activity in (*COMPUTING, Activity.SCRIPT) and self._is_python_loop(reading):
-                activity = Activity.PYTHON_LOOP
-            lines[Line(part, activity, reading.location, reading.call)] += sample.seconds
-            stacks[reading.frames] += sample.seconds
-        samples = Samples(self._steps, self._seconds, lines, stacks).plus(Samples(), self._limit)
+        for sample, reading, phase in self._pending:
+            activity = self._activity(sample, reading, phase)
+            is_busy = sample.is_device_idle is False
+            lines[Line(Part.DEVICE if is_busy else PARTS[phase], activity, reading.location, reading.call)] += (
+                sample.seconds
+            )
+            stacks[Stack(reading.frames, phase, activity, sample.has_gradients, is_busy)] += sample.seconds
+        samples = Samples(self._steps, sum(self._phases.values()), lines, stacks, self._phases, self._is_on_device)
         self._pending = []
         self._steps = 0
-        self._seconds = 0.0
-        return samples
+        self._phases = {}
+        return samples.plus(Samples(), self._limit)
+
+    def _activity(self, sample: Sample, reading: Reading, phase: Phase) -> Activity:
+        activity = reading.wait or reading.activity
+        if activity is Activity.AWAITING_LOADER:
+            activity = LOADER_STATES.get(sample.loader, activity)
+        if phase is Phase.BETWEEN and sample.is_evaluating and activity not in NOT_EVALUATION:
+            return Activity.EVALUATING
+        if activity in (*COMPUTING, Activity.SCRIPT) and self._is_python_loop(reading):
+            return Activity.PYTHON_LOOP
+        return Activity.LAUNCHING if sample.is_device_idle and activity in COMPUTING else activity
 
     def _learn(self, reading: Reading, sample: Sample, part: Part) -> None:
         if len(self._seen) + len(self._training_loops) > MAX_SITES:
             for table in (self._seen, self._ran_python, self._training_loops):
                 table.clear()
-        if reading.is_training:
+        if reading.is_work:
             self._training_loops.update(reading.loops)
         if part in (Part.STEP, Part.BETWEEN) and reading.activity in COMPUTING:
             for key in (reading.location, *reading.loops[-1:]):
@@ -80,7 +104,8 @@ class SampleTotals:
 
     def _is_python_loop(self, reading: Reading) -> bool:
         """Tell tiny operators from large ones, during which the interpreter is idle."""
-        if reading.is_update:
+        # On a device, the host only launches operators, so a loop over layers keeps the interpreter busy too.
+        if not reading.is_users or (self._is_on_device and reading.calls_module):
             return False
         if not reading.calls_module and self._python_share(reading.location) >= PYTHON_LINE:
             return True
@@ -92,35 +117,10 @@ class SampleTotals:
         return self._ran_python[key] / self._seen[key] if self._seen[key] >= MIN_SAMPLES else 0.0
 
 
-class DeviceLag:
-    """A device's lag behind the host in one step. Host time costs nothing while the device has work."""
-
-    def __init__(self, queued: Step, ran: Step) -> None:
-        # The device has waits of its own among its marks.
-        self._queued, self._ran = (
-            [*(start for phase, start in step.marks if phase != "wait"), step.end] for step in (queued, ran)
-        )
-
-    def is_behind(self, moment: float) -> bool:
-        """Return True if the device had not yet reached the phase that the host was in."""
-        return moment < self._ran[self._index(moment)]
-
-    def keeps_up(self, moment: float) -> bool:
-        """Return True if the device finished that phase's operators about as fast as the host queued them."""
-        index = self._index(moment)
-        start, end = self._queued[index : index + 2]
-        return self._ran[index + 1] - end <= KEEPS_UP * (end - start)
-
-    def _index(self, moment: float) -> int:
-        return bisect_right(self._queued, moment, 1, len(self._queued) - 1) - 1
-
-
-def _part(sample: Sample, first_forward: float, pauses: Sequence[Pause]) -> Part:
+def _phase(sample: Sample, first_forward: float, pauses: Sequence[Pause]) -> Phase:
     if sample.phase == "wait" or sample.phase in LINK:
-        return Part.WAIT
+        return Phase.WAIT if sample.phase == "wait" else Phase.LINK
     index = bisect_left(pauses, sample.due, key=lambda pause: pause[1])
     if index < len(pauses) and pauses[index][0] <= sample.due:
-        return Part.COLLECTION
-    if sample.phase == "data":
-        return Part.DATA
-    return Part.BETWEEN if sample.taken < first_forward or sample.phase == "checkpoint" else Part.STEP
+        return Phase.COLLECTION
+    return PHASES.get(sample.phase, Phase.BETWEEN if sample.taken < first_forward else Phase.FORWARD)

@@ -1,113 +1,123 @@
-"""Decide what one stack is doing, and which line is responsible for it."""
+"""Decide what one stack is doing, and which line is responsible for it. No name in the user's code matters."""
 
-import re
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from paceline._torch import known_frames
 from paceline._torch.code_sites import Loop, Owner, Site
 from paceline_core.diagnosis.findings import Location
-from paceline_core.diagnosis.samples import COMPUTING, MAX_DEPTH, Activity, Stack
+from paceline_core.diagnosis.samples import COMPUTING, MAX_DEPTH, MODEL, Activity, Frames
 
 # The following are the starts of module names.
 TRAINING = ("torch.autograd.graph", "torch.optim.optimizer")  # The backward pass and the optimizer.
 UPDATE = (*TRAINING, "torch.optim", "torch.amp", "torch.nn.utils", "torch.distributed", "torch.nn.parallel")
-# The parts of torch that do something other than compute.
-TOOLS = (
-    "torch.serialization",
-    "torch.distributed.checkpoint",
-    "torch.utils.tensorboard",
-    "torch.utils.data",
-    "torch.profiler",
-    "torch.cuda.memory",
-    "torch._tensor_str",
-    "copy",
-    "pickle",
-    "safetensors",
+WRITERS = (
+    *("torch.serialization", "torch.distributed.checkpoint", "torch.utils.tensorboard", "torch._tensor_str"),
+    *("safetensors", "json.encoder", "logging", "tensorboard", "wandb", "mlflow", "matplotlib", "pandas.io.formats"),
 )
+# The other parts of torch that do something other than compute.
+TOOLS = ("torch.utils.data", "torch.profiler", "torch.cuda.memory", "copy", "pickle")
 NOT_MODELS = ("torchmetrics", "torchvision.transforms", "kornia.augmentation")  # Although they are nn.Modules.
-FRAMEWORKS = ("transformers.trainer", "accelerate", "lightning", "pytorch_lightning", "paceline", "contextlib")
-PLUMBING = ("torch.nn.modules.module", "torch.utils._contextlib", "contextlib", "runpy")  # Left out of flame graphs.
+# These modules wrap a model. Lightning calls a whole training step through one.
+WRAPPERS = ("torch.nn.parallel", "lightning", "pytorch_lightning")
+PLUMBING = (
+    *("torch.nn.modules.module", "torch.utils._contextlib", "torch._compile", "torch._dynamo.eval_frame"),
+    *("contextlib", "runpy", "paceline._torch"),
+)
+HOOKS = ("collector_pauses", "module_hooks", "fail_safe")
 COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline._torch.collective_waits", "paceline.control")
-DECORATORS = ("_disable_dynamo.", "DisableContext.")  # The starts of functions that wrap zero_grad() and others.
+SHARDING = ("torch.distributed.fsdp", "torch.distributed.tensor", "torch.distributed.pipelining", "deepspeed")
+EXCHANGE = ("torch.nn.parallel.distributed", "torch.distributed.algorithms", "paceline.backends")
+HANDOVER = ("multiprocessing.resource_sharer", "torch.multiprocessing.reductions")
 ITERATING = ("sum", "any", "all", "min", "max")  # On a tensor, these run one operator for each element.
-EVALUATION = re.compile("evaluat|validat|generate|predict", re.IGNORECASE)
-CHORE = re.compile("evaluat|save|checkpoint", re.IGNORECASE)
+RECOGNIZED = (
+    (known_frames.AWAITS_BATCH, Activity.AWAITING_LOADER),
+    (known_frames.STARTS_LOADER, Activity.STARTING_LOADER),
+    (known_frames.FETCHES, Activity.FETCHING),
+    (known_frames.COMPILES, Activity.COMPILING),
+    (known_frames.RECORDS_ANOMALY, Activity.ANOMALY_DETECTION),
+)
 
 
 class Reading(NamedTuple):
     """The meaning of a stack. Operators may yet turn out to be a Python loop, which takes many samples to tell."""
 
-    activity: Activity
-    location: Location
-    call: str
-    frames: Stack
-    loops: tuple[Loop, ...]  # The user's loops that it is in, outermost first.
-    is_waiting: bool  # In a collective.
-    is_training: bool  # In the backward pass or an optimizer.
-    is_update: bool  # Below the user's line, torch's own code handles gradients or parameters.
-    calls_module: bool  # The user's line calls an nn.Module.
-    is_loop_body: bool  # The innermost loop is in the function of that line.
+    activity: Activity = Activity.OPERATOR
+    location: Location | None = None
+    call: str = ""
+    frames: Frames = ()
+    wait: Activity | None = None  # The kind of collective that it is in.
+    loops: tuple[Loop, ...] = ()  # The user's loops that it is in, outermost first.
+    is_work: bool = False  # Its loops train, or run a model without gradients.
+    is_users: bool = False  # The user's line is what runs the operators, and not a library or torch's update.
+    calls_module: bool = False  # The user's line calls an nn.Module.
+    is_loop_body: bool = False  # The innermost loop is in the function of that line.
 
 
 def awaits_loader(stack: Sequence[Site]) -> bool:
-    """Return True if a thread waits for a DataLoader's processes."""
-    return any(site.function.endswith("._try_get_data") for site in stack)
+    """Return True if a thread waits for a DataLoader's processes to finish a batch."""
+    return _is_in(stack, known_frames.AWAITS_BATCH) and not _has(stack, HANDOVER)
 
 
 @lru_cache(maxsize=4096)
-def read(stack: tuple[Site, ...], is_between: bool = False, has_evaluated: bool = False) -> Reading:
-    """Interpret a stack that is not empty. The flags are those of its sample."""
-    while len(stack) > 1 and stack[-1].module.endswith(("collector_pauses", "module_hooks", "fail_safe")):
+def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
+    """Interpret a stack."""
+    while stack and stack[-1].module.endswith(HOOKS):
         stack = stack[:-1]  # The first Python code after a garbage collection is the hook that times it.
-    frames = _frames(stack)
+    if not stack:
+        return Reading()
     model = _model_start(stack)
     activity = _activity(stack, is_in_model=model is not None)
-    if is_between and activity in COMPUTING:
-        is_named = any(site.owner is not Owner.TORCH and EVALUATION.search(site.function) for site in stack[:model])
-        if is_named or (has_evaluated and model is not None):
-            activity = Activity.SCRIPT
-            stack = stack[: model or None]  # The line that evaluates is responsible, and not the model's.
-    own, below = _split(stack)
+    is_inference = model is not None and not has_gradients
+    # The line that runs a model without gradients is responsible, and not the model's.
+    own, below = _split(stack[: model or None] if is_inference and activity in COMPUTING else stack)
+    calls_module = _model_start(below) is not None
+    is_foreign = any(site.owner is Owner.LIBRARY for site in below) or (_has(below, UPDATE) and not calls_module)
     return Reading(
         activity,
         Location(own.file, own.line, own.function),
-        _call(own, below),
-        frames,
+        next((_label(site) for site in below if not _is_plumbing(site)), "" if below else own.callee),
+        _frames(stack, model),
+        wait_in(stack) if _has(_split(stack)[1], COLLECTIVES) else None,
         loops=tuple(loop for site in stack for loop in site.loops),
-        is_waiting=_has(below, COLLECTIVES),
-        is_training=_has(below, TRAINING),
-        is_update=_has(below, UPDATE) and _model_start(below) is None,
-        calls_module=_model_start(below) is not None,
+        is_work=is_inference or _has(below, TRAINING),
+        is_users=own.owner is Owner.USER and not (is_foreign or is_inference),
+        calls_module=calls_module,
         is_loop_body=bool(own.loops),
     )
+
+
+def wait_in(stack: Sequence[Site]) -> Activity:
+    """Return the kind of collective that a waiting stack is in."""
+    for site in reversed(_split(stack)[1] if stack else ()):
+        if site.module.startswith(SHARDING):
+            return Activity.SHARDS
+        if site.module.startswith(EXCHANGE):
+            return Activity.OPERATOR
+        if site.owner is Owner.LIBRARY and site.uses_torch:
+            break
+    return Activity.COLLECTIVE
 
 
 def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
     below = _split(stack)[1]
     leaf = stack[-1]
-    if awaits_loader(stack):
-        return Activity.AWAITING_LOADER
-    if any(site.function.endswith(("MultiProcessingDataLoaderIter.__init__", "._shutdown_workers")) for site in stack):
-        return Activity.STARTING_LOADER
-    if _has(stack, ("torch.utils.data._utils.fetch",)):
-        return Activity.FETCHING
-    if _has(stack, ("torch._dynamo.convert_frame", "torch._inductor.compile_fx")):
-        return Activity.COMPILING
-    if any(site.module == "torch.fx.traceback" and site.function == "format_stack" for site in below):
-        return Activity.ANOMALY_DETECTION
+    if activity := next((activity for frames, activity in RECOGNIZED if _is_in(stack, frames)), None):
+        return Activity.IDLE_LOADER if activity is Activity.AWAITING_LOADER and not awaits_loader(stack) else activity
     innermost = next((site for site in reversed(stack) if site.owner is not Owner.LIBRARY or site.uses_torch), leaf)
-    if innermost.owner is Owner.PACELINE and not innermost.module.startswith("paceline.integrations"):
+    if innermost.owner is Owner.PACELINE and not innermost.module.startswith(("paceline.integrations", *PLUMBING)):
         return Activity.PACELINE
-    if leaf.function == "Tensor.__iter__" or (leaf.owner is Owner.USER and leaf.callee in ITERATING):
+    if _is_in([leaf], known_frames.ITERATES_TENSOR) or (leaf.owner is Owner.USER and leaf.callee in ITERATING):
         return Activity.PYTHON_LOOP
     is_operator = not leaf.callee and (leaf.owner is not Owner.LIBRARY or leaf.uses_torch)
     if is_in_model:
         return Activity.OPERATOR if is_operator else Activity.MODEL_CALL
-    if _has(below, (*TOOLS, *NOT_MODELS)):
-        return Activity.SCRIPT
-    return Activity.OPERATOR if is_operator or _has(below, UPDATE) else Activity.SCRIPT
+    if _has(below, WRITERS):
+        return Activity.WRITING
+    # A framework's whole training step may run within its optimizer's step.
+    is_update = innermost.owner is Owner.TORCH and _has(below, UPDATE)
+    return Activity.OPERATOR if (is_operator or is_update) and not _has(below, TOOLS + NOT_MODELS) else Activity.SCRIPT
 
 
 def _split(stack: Sequence[Site]) -> tuple[Site, Sequence[Site]]:
@@ -120,25 +130,12 @@ def _split(stack: Sequence[Site]) -> tuple[Site, Sequence[Site]]:
 
 def _model_start(stack: Sequence[Site]) -> int | None:
     """Return the index of the frame that enters a model, a loss or an autograd function, or None."""
-    start = None
-    for index, (site, inner) in enumerate(pairwise([*stack, *stack[-1:]])):
-        is_call = site.function in ("Module._call_impl", "Function.apply", "BackwardCFunction.apply")
-        if site.function.endswith(("training_step", "validation_step")):  # Lightning calls these through DDP's forward.
-            start = None
-        elif start is None and is_call and site.owner is Owner.TORCH and not inner.module.startswith(NOT_MODELS):
-            start = index - (index > 0 and stack[index - 1].function == "Module._wrapped_call_impl")
-    return start
-
-
-def _call(own: Site, below: Sequence[Site]) -> str:
-    """Name the library function under a line. Under a framework's loop, it is what the framework is busy with."""
-    if not below:
-        return own.callee
-    chores = (site for site in reversed(below) if site.module.startswith(FRAMEWORKS) and CHORE.search(site.function))
-    others = (site for site in below if not site.module.startswith((*FRAMEWORKS, *PLUMBING)))
-    others = (site for site in others if not site.function.startswith(DECORATORS))
-    site = next(chores, None) or next(others, below[-1])
-    return _label(site)
+    for index, site in enumerate(stack):
+        if _is_in([site], known_frames.CALLS_MODEL):
+            inner = next((each for each in stack[index + 1 :] if not each.module.startswith(PLUMBING)), site)
+            if not inner.module.startswith(NOT_MODELS + WRAPPERS):
+                return index
+    return None
 
 
 def _label(site: Site) -> str:
@@ -147,16 +144,26 @@ def _label(site: Site) -> str:
     return f"{site.module.partition('.')[0]}.{site.function.replace('profile_hook_step.wrapper', 'step')}"
 
 
-def _frames(stack: Sequence[Site]) -> Stack:
-    """Return the labels for a flame graph. A deep stack loses the middle of its libraries first."""
-    shown = [site for site in stack if not site.module.startswith(PLUMBING)]
-    if len(shown) >= MAX_DEPTH:
-        packages = ["", *(site.module.partition(".")[0] for site in shown), ""]
-        shown = [site for n, site in enumerate(shown) if site.owner is Owner.USER or len({*packages[n : n + 3]}) > 1]
-    labels = [*(label for label, _ in groupby(map(_label, shown))), *filter(None, [stack[-1].callee])]
-    if len(labels) > MAX_DEPTH:
-        labels[MAX_DEPTH // 2 - 1 : -MAX_DEPTH // 2] = ["..."]
-    return tuple(labels)
+def _frames(stack: Sequence[Site], model: int | None) -> Frames:
+    """Return the labels of a stack, each once. Those of a caller never depend on what it calls, so towers join."""
+    labels = [
+        MODEL if index == model else _label(site)
+        for index, site in enumerate(stack)
+        if index == model or not _is_plumbing(site)
+    ]
+    native = [stack[-1].callee] if stack[-1].owner is Owner.USER and stack[-1].callee else []
+    return tuple(dict.fromkeys(labels + native))[:MAX_DEPTH]
+
+
+def _is_plumbing(site: Site) -> bool:
+    """Return True for a frame that only passes a call on: that of a decorator, or of a launcher's stub."""
+    if site.owner is Owner.LIBRARY and (site.is_closure or site.module == "__main__"):
+        return True
+    return site.module.startswith((*PLUMBING, "torch.distributed.c10d_logger"))
+
+
+def _is_in(stack: Sequence[Site], frames: frozenset[str]) -> bool:
+    return any(site.owner is Owner.TORCH and known_frames.name(site) in frames for site in stack)
 
 
 def _has(stack: Sequence[Site], modules: tuple[str, ...]) -> bool:

@@ -8,12 +8,13 @@ import sys
 import threading
 import time
 from bisect import bisect_right
-from itertools import chain, repeat
+from itertools import accumulate, chain, repeat
 from typing import NamedTuple
 
+from paceline._torch import known_frames
 from paceline._torch.code_sites import Site, StackReader
 from paceline._torch.fail_safe import fail_safe
-from paceline.telemetry.worker.loader_samples import LoaderSamples
+from paceline.telemetry.worker.loader_samples import LoaderSamples, LoaderState
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.stack_rules import awaits_loader
 
@@ -34,8 +35,10 @@ class Sample(NamedTuple):
     stack: tuple[Site, ...]
     phase: str
     ran_python: bool = False  # The interpreter was busy, and not inside an operator or a blocking call.
-    has_evaluated: bool = False  # The trained model's latest call was without gradients.
-    is_loader_new: bool = False  # A loader's processes have started, and no step has used their batches yet.
+    has_gradients: bool = True
+    is_evaluating: bool = False
+    loader: LoaderState = LoaderState.RUNNING
+    is_device_idle: bool | None = None  # None without a device.
 
 
 class StackSampler:
@@ -48,13 +51,17 @@ class StackSampler:
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._is_stopped = False
-        self._trained_at = 0.0
+
+    @property
+    def is_on(self) -> bool:
+        """Return True if stacks are sampled."""
+        return self._thread is not None
 
     @fail_safe("stacks")
     def step_ended(self, _: int) -> None:
         """Start sampling the calling thread after its first step."""
-        self._trained_at = self._clock.since
         if self._thread is None:
+            known_frames.check()
             trainer = threading.get_ident()
             self._thread = threading.Thread(target=self._run, args=(trainer,), name="sampler", daemon=True)
             self._thread.start()
@@ -93,20 +100,26 @@ class StackSampler:
         ran_python = _switches() > switches + 1 if switches else taken - due > sys.getswitchinterval()
         clock = self._clock
         phase = clock.phase
+        state = clock.has_gradients, clock.is_evaluating, self.loaders.state
         stack = reader.read()
+        is_idle = clock.is_device_idle()
         if phase == "data":
             stack += self.loaders.stack() if awaits_loader(stack) else ()
-        is_loader_new = self.loaders.started_at > max(self._trained_at, clock.last_forward or 0.0)
-        has_evaluated = clock.has_only_evaluated(self._trained_at)
-        sample = Sample(due, taken, mean + taken - due, stack, phase, ran_python, has_evaluated, is_loader_new)
+        sample = Sample(due, taken, mean + taken - due, stack, phase, ran_python, *state, is_idle)
         with self._lock:
             self._samples.append(sample)
             if len(self._samples) == MAX_SAMPLES:
-                self._samples = list(map(_either, self._samples[::2], self._samples[1::2]))
+                self._samples = _resampled(self._samples, MAX_SAMPLES // 2)
 
 
-def _either(first: Sample, second: Sample) -> Sample:
-    return first._replace(seconds=first.seconds + second.seconds)
+def _resampled(samples: list[Sample], count: int) -> list[Sample]:
+    """Return the samples at `count` evenly spaced moments, which stand for the same time."""
+    ends = list(accumulate(sample.seconds for sample in samples))
+    each = ends[-1] / count
+    offset = random.Random().random()  # A fixed one would favour the same samples every time.
+    return [
+        samples[bisect_right(ends, (n + offset) * each, hi=len(ends) - 1)]._replace(seconds=each) for n in range(count)
+    ]
 
 
 def _switches() -> int:

@@ -113,16 +113,16 @@ class StepMetrics:
         pauses = self._pauses.recent()
         warm_up = WARM_UP_STEPS - self._reported
         self._reported += len(rows)
-        if self._sampling is not None:
-            sampler, totals = self._sampling
-            for index, row in enumerate(rows):
-                samples = sampler.take(row.queued.end)
-                if index >= warm_up:
-                    totals.add(row.queued, row.step, samples, pauses)
         reported = [
             _report_row(row, self._pauses.while_idle(row.queued, row.step, pauses), is_warm_up=index < warm_up)
             for index, row in enumerate(rows)
         ]
+        if self._sampling is not None:
+            sampler, totals = self._sampling
+            for row, step in zip(rows, reported, strict=True):
+                samples = sampler.take(row.queued.end)
+                if not step.is_warm_up:
+                    totals.add(row.queued, step.work(), samples, pauses, row.step.waits if sampler.is_on else {})
         metrics.count_steps(self._metrics, reported)
         return reported
 

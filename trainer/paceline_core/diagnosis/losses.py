@@ -1,0 +1,51 @@
+"""What a finding is made from: the measurements of a period, and the seconds that one cause has cost in it."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.samples import Lines, Stack
+from paceline_core.diagnosis.slowdowns import Slowdown
+from paceline_core.diagnosis.what_if import Losses
+
+MIN_COST = 0.05
+
+
+class Period(NamedTuple):
+    """The measurements of some steps. `facts` is indexed by rank, and `lines` and `stacks` take one."""
+
+    losses: Losses
+    facts: Sequence[WorkerFacts]
+    slowdowns: Mapping[Cause, Slowdown]
+    lines: Callable[[int], Lines]
+    stacks: Callable[[int], Mapping[Stack, float]]  # Of the whole run.
+    earlier: Lines  # The workers' lines before the latest slowdown.
+    in_lockstep: bool
+
+
+class Kind(Enum):
+    """A recognized case of a cause."""
+
+    ANOMALY_DETECTION = auto()
+    COMPILING = auto()
+    NEEDLESS_EXCHANGES = auto()
+    TOO_FEW_CPUS = auto()
+    LAUNCHING = auto()
+    COLLECTIVES = auto()
+    SHARDS = auto()
+    HELD_CLOCK = auto()
+
+
+@dataclass(frozen=True)
+class Loss:
+    """The seconds that one cause has cost, and the lines on which they were sampled, in seconds per step."""
+
+    cause: Cause
+    seconds: float
+    lines: Lines = field(default_factory=dict)
+    gaps: Mapping[int, float] = field(default_factory=dict)  # The workers at fault, with their excess per step.
+    slowdown: Slowdown | None = None
+    kind: Kind | None = None
