@@ -10,19 +10,23 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from paceline._torch.code_sites import Owner, Site
 from paceline.telemetry.worker import collector_pauses
+from paceline.telemetry.worker.phase_clock import Step
+from paceline.telemetry.worker.sample_totals import SampleTotals
+from paceline.telemetry.worker.stack_sampler import Sample
+from paceline_core.diagnosis import account
+from paceline_core.diagnosis.measurements import Work
+from paceline_core.diagnosis.samples import Part, select
 from tests.support import simulated_device
 
 # The seconds are on the virtual clock, and so large that real time does not matter.
 SCRIPT = """
 import gc, json, time, torch
-from paceline._torch.code_sites import Owner, Site
 from paceline.telemetry import metrics
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.phase_hooks import Observer
-from paceline.telemetry.worker.sample_totals import SampleTotals
-from paceline.telemetry.worker.stack_sampler import Sample
 from paceline.telemetry.worker.step_metrics import LastStep, StepMetrics, StepRow
 torch.sim.skip_waits()
 gc.freeze()
@@ -49,41 +53,41 @@ model, x, clock = Model(2, 2).to("sim"), torch.ones(2, device="sim"), PhaseClock
 Observer(model, x.device, clock, InjectedDelay(""))
 recorder = StepMetrics(metrics.of_worker("test", 0, metrics.DETAILED), x.device, 0)
 
-def step(units, line, callee=""):
+def step(units, line):
     clock.end_step()
     loss = model(x, units).sum()
-    began = time.perf_counter()
     line(loss)
-    stack = (Site(Owner.USER, "__main__", "train.py", 1, "main", callee),)
-    times = range(int(began) + UNIT // 2, int(time.perf_counter()), UNIT)
-    samples = [Sample(at, at, 1, stack, clock.phase) for at in times]
     loss.backward()
     row = StepRow(1, clock.end_step(), LastStep(1, 0, True, ""), 0, (0, 0))
     row.wait()
     assert row.settle()
-    totals = SampleTotals(100)
-    totals.add(row.queued, row.step, samples, [])
-    lines = {f"{key.part} {key.activity}": count for key, count in totals.take().lines.items()}
-    return lines, round(sum(recorder.steps([row])[0].paused.values()) / UNIT)
+    return round(sum(recorder.steps([row])[0].paused.values()) / UNIT)
 
 print(json.dumps({
-    "script": [step(units, lambda _: torch.sim.host_work(10 * UNIT), "log")[0] for units in (20, 4, 0)],
-    "item": step(10, torch.Tensor.item)[0],
-    "full": [step(0, lambda loss: collect(loss, units))[1] for units in (20, 4, 0)],
-    "young": [step(units, lambda loss: collect(loss, generation=1))[1] for units in (20, 4, 0)],
+    "full": [step(0, lambda loss: collect(loss, units)) for units in (20, 4, 0)],
+    "young": [step(units, lambda loss: collect(loss, generation=1)) for units in (20, 4, 0)],
 }))
 """
 
 
 @pytest.mark.slow
-def test_host_time_costs_only_while_the_simulated_device_idles():
+def test_garbage_collection_costs_only_while_the_simulated_device_idles():
     output = subprocess.check_output([sys.executable, "-c", SCRIPT], env=os.environ | simulated_device.variables())
     assert json.loads(output) == {
-        "script": [{"wait script": 10}, {"wait script": 4, "step script": 6}, {"step script": 10}],
-        "item": {"wait operator": 10},
         "full": [0, 6, 10],
         "young": [0, 6, 10],
     }
+
+
+@pytest.mark.parametrize("idle", [0, 6, 10])
+def test_host_time_costs_only_while_the_device_idles(idle):
+    stack = (Site(Owner.USER, "__main__", "train.py", 1, "main", "log"),)
+    samples = [Sample(at, at, 1, stack, "forward", is_device_idle=at < idle) for at in range(10)]
+    totals = SampleTotals(100)
+    totals.add(Step([("forward", 0)], 10, device=object()), Work(20), samples, (), {})
+    taken = totals.take()
+    assert sum(select(taken.divided_lines(), [Part.STEP]).values()) == idle
+    assert account.of([taken], []).device_idle == pytest.approx(idle / 20)
 
 
 @pytest.mark.parametrize("where", ["training", "thread", "fork", "capture"])

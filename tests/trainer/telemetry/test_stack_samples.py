@@ -6,11 +6,13 @@ import sys
 import threading
 import time
 import zlib
+from dataclasses import replace
 
 import msgspec
 import pytest
 import torch
 
+from paceline._torch import compat, known_frames
 from paceline._torch.code_sites import StackReader
 from paceline.telemetry.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.telemetry.worker import stack_rules, stack_sampler
@@ -19,7 +21,8 @@ from paceline.telemetry.worker.phase_clock import PhaseClock, Step
 from paceline.telemetry.worker.sample_totals import SampleTotals
 from paceline.telemetry.worker.stack_sampler import Sample, StackSampler
 from paceline_core.diagnosis.findings import Location
-from paceline_core.diagnosis.samples import MAX_DEPTH, Activity, Line, Part, Samples
+from paceline_core.diagnosis.measurements import Work
+from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack
 from tests.support.runs import eventually
 
 X = torch.ones(2, 2)
@@ -53,13 +56,14 @@ class Model(torch.nn.Linear):
         return super().forward(x)
 
 
-class Wrapper(torch.nn.Module):
-    """A module that calls training_step, as DDP does under Lightning."""
+class Wrapper(torch.nn.DataParallel):
+    """A wrapper that calls a whole training step, as DDP does under Lightning."""
 
-    def forward(self):
-        self.training_step()
+    def __init__(self):
+        torch.nn.Module.__init__(self)
+        self.device_ids = []
 
-    def training_step(self):
+    def module(self):
         zlib.crc32(b"")
 
 
@@ -103,14 +107,14 @@ def debug():
         ("compress", train, "script", "train", "zlib.compress"),
         ("unbind", train, "python_loop", "Model.forward", "torch.Tensor.__iter__"),
         ("min", train, "python_loop", "train", "min"),
-        ("dump", train, "script", "train", "torch.save"),
-        ("crc32", Wrapper(), "script", "Wrapper.training_step", "zlib.crc32"),
-        ("linear", validate, "script", "validate", ""),
+        ("dump", train, "writing", "train", "torch.save"),
+        ("crc32", Wrapper(), "script", "Wrapper.module", "zlib.crc32"),
+        ("linear", validate, "operator", "Model.forward", "torch.Linear.forward"),
         ("reverse", debug, "anomaly_detection", "Model.forward", "torch.Linear.forward"),
     ],
 )
 def test_stack_names_the_users_line_and_what_it_does(native, function, activity, owner, call):
-    reading = stack_rules.read(stack_in(native, function), is_between=True)
+    reading = stack_rules.read(stack_in(native, function))
     assert (reading.activity, reading.location.function, reading.call) == (activity, owner, call)
     assert reading.location.file.endswith("test_stack_samples.py")
 
@@ -127,10 +131,10 @@ def test_stack_names_the_users_line_and_what_it_does(native, function, activity,
 )
 def test_busy_interpreter_tells_tiny_operators_from_large_ones(native, in_python, activity):
     totals = SampleTotals(100)
-    totals.add(STEP, STEP, [Sample(1.5, 1.5, 1, stack_in("run_backward", train), "backward")], ())
+    totals.add(STEP, Work(2), [Sample(1.5, 1.5, 1, stack_in("run_backward", train), "backward")], (), {})
     totals.take()
     stack = stack_in(native, train)
-    totals.add(STEP, STEP, [Sample(1.5, 1.5, 1, stack, "forward", n < in_python) for n in range(10)], ())
+    totals.add(STEP, Work(2), [Sample(1.5, 1.5, 1, stack, "forward", n < in_python) for n in range(10)], (), {})
     assert [(line.part, line.activity) for line in totals.take().lines] == [("step", activity)]
 
 
@@ -138,7 +142,7 @@ def test_samples_get_the_part_of_the_step_in_which_they_were_due():
     stack = stack_in("compress", train)
     moments = [(0.1, "data"), (0.5, "other"), (1.2, "forward"), (1.5, "other"), (1.9, "wait")]
     totals = SampleTotals(100)
-    totals.add(STEP, STEP, [Sample(due, due, 1, stack, phase) for due, phase in moments], [(1.1, 1.3)])
+    totals.add(STEP, Work(2), [Sample(due, due, 1, stack, phase) for due, phase in moments], [(1.1, 1.3)], {})
     assert [line.part for line in totals.take().lines] == ["data", "between", "collection", "step", "wait"]
 
 
@@ -150,7 +154,33 @@ def test_deep_recursion_keeps_its_innermost_line():
         return descend(depth)
 
     frames = stack_rules.read(stack_in("crc32", lambda: descend(400))).frames
-    assert (len(frames), frames[-1]) == (MAX_DEPTH, "zlib.crc32")
+    assert frames[-1] == "zlib.crc32"
+    assert len(set(frames)) == len(frames)
+
+
+def test_callers_have_the_same_frames_at_any_depth():
+    shallow = stack_in("linear", validate)
+    deep = (*shallow, *(replace(shallow[-1], function=f"inner_{number}") for number in range(100)))
+    frames = stack_rules.read(shallow).frames
+    assert stack_rules.read(deep).frames[: len(frames)] == frames
+
+
+def test_model_without_gradients_belongs_to_the_line_that_calls_it():
+    reading = stack_rules.read(stack_in("linear", validate), has_gradients=False)
+    assert (reading.activity, reading.location.function) == ("operator", "validate")
+
+
+def test_torch_has_the_functions_by_which_stacks_are_recognized():
+    assert [name for name in known_frames.ALL if compat.find(name) is None] == []
+
+
+def test_long_step_keeps_the_shares_of_its_stacks():
+    kept = []
+    for number in range(20_000):
+        kept.append(Sample(number, number, 1.0, (number // 5000,), "other"))
+        kept = stack_sampler._resampled(kept, 512) if len(kept) == 1024 else kept
+    shares = [sum(sample.seconds for sample in kept if sample.stack == (quarter,)) / 20_000 for quarter in range(4)]
+    assert shares == pytest.approx([0.25] * 4, abs=0.03)
 
 
 def test_sampler_is_bounded_keeps_the_scripts_random_state_and_fails_alone(monkeypatch, caplog):
@@ -192,8 +222,10 @@ def test_loaders_process_answers_with_its_stack(tmp_path):
 
 def test_reported_names_become_short_printable_text():
     name = "\x1b[2J\udc80" * 1000
-    sent = Samples(1, 1.0, {Line(Part.STEP, Activity.SCRIPT, Location(name, 7, name), name): 1.0}, {(name,): 1.0})
+    sent = Samples(
+        1, 1.0, {Line(Part.STEP, Activity.SCRIPT, Location(name, 7, name), name): 1.0}, {Stack((name,)): 1.0}
+    )
     received = msgspec.json.decode(msgspec.json.encode(ReportedSamples.of(sent)), type=ReportedSamples).samples()
     [line], [stack] = received.lines, received.stacks
-    for text in (line.location.file, line.location.function, line.call, *stack):
+    for text in (line.location.file, line.location.function, line.call, *stack.frames):
         assert (text.isprintable(), len(text)) == (True, NAME_LENGTH)

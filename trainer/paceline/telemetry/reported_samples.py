@@ -26,8 +26,9 @@ class ReportedSamples(Message, frozen=True):
     seconds: Seconds
     lines: Annotated[list[tuple[Part, Activity, Place | None, str, Seconds]], BOUNDED]
     stacks: Annotated[list[tuple[Frames, Seconds]], BOUNDED]
-    states: Annotated[list[tuple[Phase, Activity, bool, bool]], BOUNDED] = []  # The rest of each `Stack`.
-    phases: dict[Phase, Seconds] = {}
+    # The rest of each `Stack`.
+    states: Annotated[list[tuple[Phase, Activity, bool, bool]], BOUNDED] = msgspec.field(default_factory=list)
+    phases: dict[Phase, Seconds] = msgspec.field(default_factory=dict)
     is_on_device: bool = False
 
     @classmethod
