@@ -2771,7 +2771,7 @@ spec:
                       description: The node that all of them run on.
                     cost:
                       type: number
-                      description: The share of the step time that would be saved without this cause.
+                      description: This cause's part of the delay, as a share of the step time.
                     location:
                       type: object
                       description: The line of code that takes the time, if one does.

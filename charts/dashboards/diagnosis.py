@@ -135,7 +135,7 @@ HEALTHY = (
 FINDINGS = (
     lines(
         "Cost by cause",
-        "Fraction of the step time that would be saved without each cause. `paceline top` and the training's "
+        "Each cause's part of the delay, as a fraction of the step time. `paceline top` and the training's "
         "status.findings give the workers, the evidence and the advice.",
         "percentunit",
         Target(f"max by (cause) ({of('paceline_server_slowdown_cost_ratio')}) > 0", "{{cause}}"),

@@ -63,7 +63,7 @@ def _figures() -> dict[str, Schema]:
         cause=_of("string", f"One of {', '.join(Cause)}."),
         workers=_of("string", "The workers at fault, if particular ones are."),
         node=_of("string", "The node that all of them run on."),
-        cost=_of("number", "The share of the step time that would be saved without this cause."),
+        cost=_of("number", "This cause's part of the delay, as a share of the step time."),
         location=_object(
             "The line of code that takes the time, if one does.",
             file=_of("string", "Its file."),

@@ -182,7 +182,7 @@ STRAGGLER = Metric(
 SLOWDOWN = Metric(
     "paceline_server_slowdown_cost_ratio",
     G,
-    "Fraction of the recent step time that would be saved without this cause; 0 unless it is a finding.",
+    "This cause's part of the delay, as a fraction of the recent step time; 0 unless it is a finding.",
     ("cause",),
 )
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
