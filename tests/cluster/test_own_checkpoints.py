@@ -39,7 +39,8 @@ arguments = TrainingArguments(
     "output", per_device_train_batch_size=1, max_steps=20, use_cpu=True, report_to=[], learning_rate=0.01,
     save_steps=4, save_total_limit=2, disable_tqdm=True, ddp_backend="gloo",
 )
-Trainer(model, arguments, train_dataset=rows, callbacks=[Pause()]).train(get_last_checkpoint("output"))
+last = get_last_checkpoint("output") if os.path.isdir("output") else None
+Trainer(model, arguments, train_dataset=rows, callbacks=[Pause()]).train(last)
 print("weights:", sum(p.double().sum().item() for p in model.parameters()).hex() + ";")
 dist.destroy_process_group()
 """
@@ -90,13 +91,14 @@ def save(number, size):
         Path("latest").write_text(f"checkpoint-{number}")
 
 found = sorted(map(str, Path().glob("checkpoint-*/*")))
-print("starts with", *found, Path("latest").read_text() if found else "nothing", ";")
+has_failed = order("failed")
+print("restarts with" if has_failed else "starts with", *found, Path("latest").read_text() if found else "nothing", ";")
 if not found:
     save(1, 1)
     wait_for("large")
     save(2, 20 << 30)
     print("saved")
-elif not order("failed"):
+elif not has_failed:
     wait_for("failed")
     os.mkdir("/tmp")
 while rank == "0" and order("rewrite"):
@@ -106,12 +108,13 @@ time.sleep(3600)
 """
 
 
-def logged(trainings, pattern, rank=0, count=1):
+def logged(trainings, pattern):
     def found():
-        log = trainings.kubectl("logs", f"train-worker-{rank}", "-c", "trainer", check=False)
-        return re.findall(pattern, log)[count - 1 :]
+        log = trainings.kubectl("logs", "train-worker-0", "-c", "trainer", check=False)
+        assert (status := trainings.status("train")).get("phase") != "Failed", status
+        return re.findall(pattern, log)
 
-    return wait_for(found, pattern, limit=400)[0]
+    return wait_for(found, pattern)[0]
 
 
 @pytest.mark.parametrize(("name", "is_shared"), [("trainer", True), ("trainer", False), ("fsdp", True)])
@@ -159,7 +162,7 @@ def test_copied_checkpoint_survives_an_eviction_an_error_and_a_forgotten_resume(
         (data / "large").unlink()
         (data / "rewrite").touch()
         (data / "failed").touch()
-        assert logged(trainings, start, count=2) == whole
+        assert logged(trainings, f"re{start}") == whole
         index = wait_until_stored("last.pt")
 
         index.parent.chmod(0o500)
