@@ -55,10 +55,15 @@ def page(run: Run) -> tuple[str, int]:
     result = run.result() or RunResult()
     training = training_of(run)
     facts = facts_of(snapshot, result, training, run)
+    name = result.training or (training.metadata.name if training else Path(run.name).name)
+    kind = formatting.size(training.spec) if training else ""
+    if isinstance(run, ObservedRun):
+        name = run.program() or name
+        kind = formatting.observed_size(facts.status)
     text = rendering.render(
         rendering.REPORT,
-        name=result.training or (training.metadata.name if training else Path(run.name).name),
-        kind=formatting.size(training.spec) if training else "",
+        name=name,
+        kind=kind,
         phase=snapshot.phase,
         tone=_tone(snapshot, facts),
         headline=_headline(snapshot, facts, result),
@@ -82,7 +87,8 @@ def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTrainin
     strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
     size = training.spec.world_size if training else len(status.workers) if status else None
     steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.measures_lag)
-    return Facts(strategy, status, snapshot.goodput or (status.goodput if status else None), steps, code=run.code())
+    goodput = snapshot.goodput or (status.goodput if status else None)
+    return Facts(strategy, status, goodput, steps, code=run.code(), is_observed=isinstance(run, ObservedRun))
 
 
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:

@@ -4,7 +4,6 @@ import time
 
 from paceline.client.cluster_training import ClusterTraining
 from paceline.reports import live, rendering, steps_csv
-from paceline.reports.sources.observed_run import spec_of
 from paceline.reports.sources.run_folders import ObservedRun, Run
 from paceline.reports.sources.training_source import TrainingSource
 from paceline.reports.step_history import Drawn
@@ -50,8 +49,8 @@ def _render(source: ObservedRun) -> Html | None:
     if (status := snapshot.status) is None or snapshot.ended:
         return None
     steps = steps_csv.read(run.folder, len(status.workers), rounds=True)
-    spec = spec_of(len(status.workers))
-    return Html(live.page(spec, status, Drawn(steps, (), None), (), run.code(), snapshot.message), rendering.policy())
+    page = live.page(None, status, Drawn(steps, (), None), (), run.code(), snapshot.message, program=run.program())
+    return Html(page, rendering.policy())
 
 
 def _forward(source: ClusterTraining) -> None:

@@ -22,6 +22,8 @@ LONGEST_NAME = 48
 DEFAULT_WORKERS = 2
 CHECKPOINT_SECONDS = 600  # Between checkpoints, with storage but without an interval.
 LEAST_MEMORY = 4 << 20  # Bytes. No container starts with less.
+RUNS_MODULES = re.compile(r"python[\d.]*|torchrun|accelerate")  # After these commands, -m names a module.
+LAUNCHERS = ("torch.distributed.", "accelerate.commands.")
 # A ring also runs scripts that use torch.distributed themselves.
 DEFAULT_STRATEGY = modes.names(lambda mode: mode.ring)[0]
 
@@ -34,6 +36,18 @@ def default_image() -> str:
 def is_script(path: str | Path) -> bool:
     """Return True if a file argument names a Python script rather than a manifest."""
     return Path(path).suffix == ".py"
+
+
+def program_of(words: Sequence[str]) -> str:
+    """Return the name of a command's script, module or executable, without arguments, which can hold secrets."""
+    runs_modules = False
+    for before, word in zip(("", *words), words, strict=False):
+        if not re.fullmatch(r"\w[\w.-]*", name := Path(word).name) or "=" in word:
+            continue
+        if is_script(name) or (runs_modules and before == "-m" and not name.startswith(LAUNCHERS)):
+            return name
+        runs_modules |= bool(RUNS_MODULES.fullmatch(name))
+    return Path(words[0]).name
 
 
 def name_of(text: str) -> str:

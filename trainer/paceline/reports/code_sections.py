@@ -102,4 +102,4 @@ def _time(line: SampledLine | None) -> str:
 def _name(view: CodeView, facts: Facts) -> str:
     if view.worker is not None:
         return f"worker-{view.worker}"
-    return "the others" if len(facts.code) > 1 else "all workers"
+    return "the others" if len(facts.code) > 1 else "the worker" if facts.is_alone else "all workers"

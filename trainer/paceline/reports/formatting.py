@@ -66,6 +66,11 @@ def size(spec: TrainingSpec) -> str:
     return f"{spec.mode}{servers}, {counted(spec.world_size, 'worker')}"
 
 
+def observed_size(status: Status | None) -> str:
+    """Describe an observed job, whose update mode is not known."""
+    return f"observed, {counted(len(status.workers), 'worker')}" if status else "observed"
+
+
 def counted(number: int, noun: str) -> str:
     """Format a count with its noun, in the plural where needed."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -14,6 +14,7 @@ TEXT = (
     "Each worker's own work per step, without its waiting, compared with the usual time of the faster workers. A dark "
     "row is a slow worker, a dark column a slowdown of all, and scattered cells are uneven batches or pauses."
 )
+ALONE = "The work per step, compared with its usual time. Dark cells are slow steps."
 
 
 def section(facts: Facts) -> Section | None:
@@ -40,4 +41,4 @@ def section(facts: Facts) -> Section | None:
     ends = f"step {first:,}", f"{first + columns * width - 1:,}"
     chart = svg_chart.heat_map("By worker and step", cells, columns, ends, legend)
     note = f"The worst {MAX_ROWS} of {len(rows):,} workers are shown." if len(rows) > MAX_ROWS else ""
-    return Section("Heat map", TEXT, [chart], note=note)
+    return Section("Heat map", ALONE if facts.is_alone else TEXT, [chart], note=note)

@@ -18,27 +18,34 @@ HERE = ("training", "finished")  # The states in which a worker counts as presen
 
 
 def page(
-    spec: TrainingSpec,
+    spec: TrainingSpec | None,
     status: Status,
     drawn: Drawn,
     logs: Sequence[str],
     code: Sequence[CodeView] = (),
     notice: str = "",
+    *,
+    program: str = "",
 ) -> str:
-    """Render the live page as HTML. `logs` names the processes whose logs the page offers."""
+    """Render the live page as HTML.
+
+    `logs` names the processes whose logs the page offers. An observed job has a `program` instead of a `spec`.
+    """
     steps = drawn.curves
     steps.workers = {w.worker: _newest(w) for w in status.workers if w.step_seconds is not None}
-    facts = Facts(spec.mode, status, status.goodput, steps, is_now=True, code=code)
+    strategy = spec.mode if spec else status.strategy
+    facts = Facts(strategy, status, status.goodput, steps, is_now=True, code=code, is_observed=spec is None)
     return rendering.render(
         rendering.LIVE,
-        name=status.training,
-        kind=formatting.size(spec),
+        name=program or status.training,
+        kind=formatting.size(spec) if spec else formatting.observed_size(status),
         phase=formatting.phase(status),
         tone=_tone(status),
         headline=[formatting.sentence(text) for text in (*_headline(status, drawn.quiet_seconds), notice) if text],
         tiles=list(_tiles(status)),
         sections=[section for section in _sections(facts, drawn) if section is not None],
         logs=logs,
+        is_observed=facts.is_observed,
         bins=formatting.duration(steps.curves.width),
         made=f"{datetime.now().astimezone():%H:%M:%S %Z}",
     )

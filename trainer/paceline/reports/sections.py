@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import groupby
+from itertools import compress, groupby
 
 from paceline.reports import formatting
 from paceline.reports.charts import axes, svg_chart
@@ -55,6 +55,7 @@ class Facts:
     steps: StepCurves
     is_now: bool = False  # The run is live, so `steps` reflects only each worker's recent steps.
     code: Sequence[CodeView] = ()
+    is_observed: bool = False  # The job ran under `paceline observe`, so it reports no loss and has no strategy.
 
     @property
     def mode(self) -> Mode:
@@ -80,6 +81,11 @@ class Facts:
     def is_alone(self) -> bool:
         """Return True if the run has a single worker."""
         return self.status is not None and len(self.status.workers) == 1
+
+    @property
+    def can_reject(self) -> bool:
+        """Return True if the run has servers, or has rejected a gradient without them."""
+        return not self.mode.ring or any(totals.rejected for totals in self.steps.workers.values())
 
     @cached_property
     def worst_first(self) -> list[tuple[int, WorkerSteps]]:
@@ -138,7 +144,7 @@ def without_steps(facts: Facts, phase: str) -> Section:
     if phase == "Succeeded":
         return Section("Steps", "No steps were completed.")
     updates = facts.status.version if facts.status else 0
-    detail = f" The servers applied {updates:,} updates." if updates else ""
+    detail = f" The servers applied {updates:,} updates." if updates and not facts.mode.ring else ""
     return Section("Steps", f"No worker reported a step before the run ended.{detail}")
 
 
@@ -154,8 +160,10 @@ def time_spent(spent: GoodputStatus | None, otherwise: str = "Not measured in th
     return Section(title, formatting.sentence(formatting.goodput(spent)), [chart])
 
 
-def loss(facts: Facts) -> Section:
-    """Return the section on the loss that the script reported."""
+def loss(facts: Facts) -> Section | None:
+    """Return the section on the loss that the script reported, or None for an observed job."""
+    if facts.is_observed:
+        return None
     points = facts.steps.loss.points("loss")
     if not points and facts.status and facts.status.loss_not_finite:
         return Section("Loss", "The script reported no finite loss.")
@@ -168,13 +176,15 @@ def loss(facts: Facts) -> Section:
     return Section("Loss", "The axis is logarithmic." if up.logarithmic else "", [chart])
 
 
-def latency(facts: Facts) -> Section:
-    """Return the section on each worker's gradient latency over time."""
+def latency(facts: Facts) -> Section | None:
+    """Return the section on each worker's gradient latency over time, or None if no gradient leaves its process."""
+    if facts.is_alone and facts.mode.ring:
+        return None
     title = "Gradient latency"
     chart, cut = over_time(facts, "latency", "By worker, over time")
     usable = "the parameters that include it" if facts.waits_for_all else "the server's reply"
     text = f"From a worker's last gradient being ready until {usable} can be used."
-    if facts.waits_for_all:
+    if facts.waits_for_all and not facts.is_alone:
         text += " A straggler has the lowest latency, because it waits least."
     return Section(title, text, [chart], note=cut)
 
@@ -219,9 +229,9 @@ def staleness(facts: Facts) -> Section | None:
 def strategies(facts: Facts) -> Section | None:
     """Return the estimated throughput of other strategies.
 
-    Return None unless updates wait for all workers and there are enough steps to estimate from.
+    Return None unless Paceline runs the job, updates wait for all workers and there are enough steps to estimate from.
     """
-    times = advice.step_times(facts.steps.latest) if facts.waits_for_all else None
+    times = advice.step_times(facts.steps.latest) if facts.waits_for_all and not facts.is_observed else None
     if times is None or len(times.own) < 2:
         return None
     estimates = advice.compared(times, facts.strategy, facts.mode.knobs)
@@ -234,8 +244,10 @@ def strategies(facts: Facts) -> Section | None:
     return Section("Would another strategy be faster?", text, head=head, rows=rows, note=formatting.ESTIMATE_CAVEAT)
 
 
-def rejections(facts: Facts) -> Section:
-    """Return the table of rejected gradients by worker and reason."""
+def rejections(facts: Facts) -> Section | None:
+    """Return the table of rejected gradients by worker and reason, or None if nothing rejects them."""
+    if not facts.can_reject:
+        return None
     title = "Rejected gradients"
     steps = facts.steps.workers
     counts = {w: totals.rejected for w, totals in sorted(steps.items()) if totals.rejected}
@@ -257,7 +269,13 @@ def workers(facts: Facts) -> Section:
     if facts.status is None:
         return Section("Workers", "The training never reported its status.")
     shown, rest = selection(facts.status.workers, by_lag=False, rows=MAX_ROWS)
-    head = ("worker", "state", "step", "loss", "lag", "last", "applied", "rejected", "note")
+    columns = {  # Whether each one applies to this run.
+        **dict.fromkeys(("worker", "state", "step"), True),
+        "loss": not facts.is_observed,
+        **dict.fromkeys(("lag", "last"), not facts.is_alone),
+        **dict.fromkeys(("applied", "rejected"), facts.can_reject),
+        "note": True,
+    }
     rows = [
         (
             w.name,
@@ -273,11 +291,16 @@ def workers(facts: Facts) -> Section:
         for w in shown
     ]
     when = "most recent rounds" if facts.is_now else "end of the run only"
-    note = f"Last: rounds in which the worker arrived last. Lag and note cover the {when}."
+    note = "" if facts.is_alone else f"Last: rounds in which the worker arrived last. Lag and note cover the {when}."
     note += f" The worst {len(shown)} are shown, {formatting.rest(rest)}." if rest else ""
     text = "Current status." if facts.is_now else "Final status."
     return Section(
-        "Workers", text, head=head, rows=rows, note=note, tones=[TONES.get(w.shown_state, "plain") for w in shown]
+        "Workers",
+        text,
+        head=list(compress(columns, columns.values())),
+        rows=[list(compress(row, columns.values())) for row in rows],
+        note=note,
+        tones=[TONES.get(w.shown_state, "plain") for w in shown],
     )
 
 

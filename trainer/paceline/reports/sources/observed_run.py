@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from paceline.manifest.scripts import Script
-from paceline.reports.status_answer import Answer, Count, Message
+from paceline.reports.status_answer import Answer, Clean, Count, Message
 from paceline_core import validation
 from paceline_core.bounds import MAX_NAMES
 from paceline_core.spec import TrainingSpec
@@ -16,6 +16,7 @@ class Observed(Answer):
 
     format: Literal[1]
     latest: Annotated[str, Field(pattern=r"^attempts/[0-9]+/analysis-[0-9a-f]+$")] | None = None
+    program: Clean = ""
     notices: tuple[Message, ...] = Field(default=(), max_length=MAX_NAMES)
     stacks: tuple[tuple[list[Count], Any], ...] = ()  # Groups of idle ranks, each with its stacks.
 

@@ -162,6 +162,10 @@ class ObservedRun(Run):
         """Return the folder's path as the user gave it."""
         return str(self.root)
 
+    def program(self) -> str:
+        """Return the observed program's name, or "" if the folder has none. Raises SpecError."""
+        return _observed(self.folder).program
+
     def training(self) -> DistributedTraining:
         """Raise SpecError."""
         raise SpecError([f"{self.name}: is an observed job, which has no manifest; use `paceline run` for this"])
