@@ -58,6 +58,7 @@ def observe(options: argparse.Namespace) -> int:
         options.stall_seconds,
         not options.no_stack_samples,
         options.metrics_port,
+        options.name or scripts.program_of(words),
     )
     environment = os.environ | settings.to_environment()
     try:

@@ -187,10 +187,11 @@ class Attempt:
 
     def _files(self, job: JobStatistics, is_finished: bool) -> dict[str, Any]:
         idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})
+        notices = [*job.notices(), *self._warnings]
         return {
             STATUS: job.status(is_finished).to_json(),
             code_profile.FILE: {"views": job.measured.diagnosis.code_profile()},
-            OBSERVED: FORMAT | {"notices": [*job.notices(), *self._warnings], "stacks": idle},
+            OBSERVED: FORMAT | {"program": self._settings.program, "notices": notices, "stacks": idle},
         }
 
     def _warn(self, text: str) -> None:

@@ -22,6 +22,7 @@ class Settings:
     stall_seconds: float
     samples_stacks: bool = True
     metrics_port: int | None = None
+    program: str = ""  # The title of the report and the live page.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that holds these settings."""
