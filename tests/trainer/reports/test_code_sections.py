@@ -50,6 +50,11 @@ def test_flame_graph_merges_callers_and_leaves_out_slivers():
     assert [" ".join(box) for box in boxes] == ["0 0 75 a", "0 20 50 b", "50 20 25 c", "75 0 25 d"]
 
 
+def test_report_draws_stacks_of_64_frames(tmp_path):
+    view = a_view((7, "", 1)) | {"stacks": [{"frames": [f"f{depth}" for depth in range(64)], "seconds": 1}]}
+    assert report_command.page(ended(tmp_path, view))[0].count("<foreignObject") == 64
+
+
 def test_names_stay_text(tmp_path):
     name = '"></div></svg><script>alert(1)</script>\x1b\u202e'
     run = ended(tmp_path / "b", a_view((1, name, 1), file=name))

@@ -3,10 +3,12 @@
 import re
 from collections import Counter
 from collections.abc import ValuesView
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from paceline.cli import report_command
 from paceline.control import status as documents
 from paceline.reports import live, status_answer
 from paceline.reports.step_history import StepHistory
@@ -14,7 +16,7 @@ from paceline.telemetry.reported_step import ReportedStep
 from paceline_core.attribution import Tally
 from paceline_core.launch import Launch, Role
 from paceline_core.spec import DistributedTraining
-from tests.support.run_builders import GOODPUT, a_status, a_worker
+from tests.support.run_builders import GOODPUT, a_result, a_run, a_status, a_worker
 from tests.support.runs import manifest
 from tests.support.trainer.messages import control_plane
 from tests.support.trainer.report import Reader
@@ -76,6 +78,17 @@ def test_live_page_states_only_known_facts(found: dict[str, Any], there: list[st
     page_text = visible_text({"goodput": GOODPUT} | found)
     assert [text for text in there if text not in page_text] == [], page_text
     assert [text for text in gone if text in page_text] == [], page_text
+
+
+def test_account_is_the_first_section_of_the_live_page_and_the_report(tmp_path: Path) -> None:
+    entry = {"share": 0.98, "phase": "forward", "resource": "host", "function": "<lambda>", "line": "train.py:7"}
+    status = a_status(account={"step_seconds": 0.5, "steps": 38, "entries": [entry], "notes": ["It uses float32."]})
+    report, _ = report_command.page(a_run(tmp_path, result=a_result(status), status=status))
+    assert re.findall("<h2>(.*)</h2>", report)[0] == "Account of a step"
+    for text in (visible_text(status).partition("Loss")[0], Reader(report).words):
+        assert "steps of 500.0 ms" in text
+        assert "98% forward host <lambda>, from train.py:7 2% smaller entries It uses float32." in text
+    assert "Account" not in visible_text(a_status())
 
 
 def test_update_rate_is_zero_after_an_early_stall(monkeypatch: pytest.MonkeyPatch) -> None:

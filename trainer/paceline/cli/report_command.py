@@ -69,7 +69,7 @@ def page(run: Run) -> tuple[str, int]:
         headline=_headline(snapshot, facts, result),
         tiles=_tiles(facts),
         failure=_failure(run, result.error),
-        sections=[*_sections(snapshot, facts), *_machine(run, facts)],
+        sections=[*filter(None, [sections.account(facts)]), *_sections(snapshot, facts), *_machine(run, facts)],
         environment=_environment(run, result, training),
         manifest=_manifest(run),
         bins=formatting.duration(facts.steps.curves.width),

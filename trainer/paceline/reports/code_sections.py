@@ -13,7 +13,13 @@ GROWTH = 0.02  # The share of a step below which a difference is taken for noise
 UNLISTED = "-"
 NOTE = "A line's time includes its library calls and its waits for other workers, but not your other functions."
 DASH = " A dash means that the line is not among the most costly ones there."
-PARTS = {"data": "loading data", "between": "between steps", "collection": "collecting garbage", "wait": "waiting"}
+PARTS = {
+    "data": "loading data",
+    "between": "between steps",
+    "collection": "collecting garbage",
+    "wait": "waiting",
+    "device": "while the GPU works",
+}
 
 
 def costly_lines(facts: Facts) -> Section | None:

@@ -52,6 +52,7 @@ def page(
 
 
 def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
+    yield sections.account(facts)
     if facts.steps.workers:
         yield sections.loss(facts)
         yield _reported(facts, drawn)

@@ -1,6 +1,6 @@
 """Pure functions that build a report's sections from text, charts and tables.
 
-Except for `time_spent` and `without_steps`, they need a run with at least one step.
+Except for `account`, `time_spent` and `without_steps`, they need a run with at least one step.
 """
 
 import math
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress, groupby
 
-from paceline.reports import formatting
+from paceline.reports import account_text, formatting
 from paceline.reports.charts import axes, svg_chart
 from paceline.reports.charts.downsampling import Point
 from paceline.reports.charts.svg_chart import Bar, Chart, Line
@@ -91,6 +91,20 @@ class Facts:
     def worst_first(self) -> list[tuple[int, WorkerSteps]]:
         """Return the workers by descending lag, then by descending time spent on their own work."""
         return sorted(self.steps.workers.items(), key=lambda item: (-item[1].lag, -_own(item[1])))
+
+
+def account(facts: Facts) -> Section | None:
+    """Return the table of where a step's time goes, or None if the run has no account."""
+    if facts.status is None or (whole := facts.status.account) is None:
+        return None
+    entries = account_text.shown(whole)
+    rows = [(f"{each.share:.0%}", each.phase, each.resource, account_text.function(each)) for each in entries]
+    if (rest := round(1 - sum(each.share for each in entries), 2)) > 0:
+        rows.append((f"{rest:.0%}", "smaller entries", "", ""))
+    steps = max((worker.step for worker in facts.status.workers), default=0)
+    text = formatting.sentence(account_text.headline(whole, steps, facts.goodput))
+    head = ("share", "phase", "resource", "function")
+    return Section("Account of a step", text, head=head, rows=rows, note=" ".join(whole.notes), style="account")
 
 
 def waiting(facts: Facts) -> Section | None:
