@@ -1,0 +1,1 @@
+"""Run the diagnosis on public recordings of GPU jobs. This tests the analysis, not the hooks."""
