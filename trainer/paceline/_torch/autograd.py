@@ -1,14 +1,20 @@
 """Private APIs of the autograd engine, which report when a backward pass ends and what it computes."""
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pkgutil import resolve_name
 from typing import Any
 
+import torch
+
 from paceline._torch import compat
+from paceline._torch.module_hooks import never_compiled
 
 QUEUE_CALLBACK = "torch.autograd:Variable._execution_engine.queue_callback"
 CURRENT_NODE = "torch._C:_current_autograd_node"
 GRAPH_TASK = "torch._C:_current_graph_task_id"
 WILL_EXECUTE = "torch._C:_will_engine_execute_node"
+COMPILED = "torch._dynamo.compiled_autograd:compiled_autograd_enabled"
 FEATURE = "all-reduce"  # A script that clips gradients after backward() relies on their being averaged by then.
 
 
@@ -20,6 +26,19 @@ def can_time_backward() -> bool:
 def after_backward(callback: Callable[[], None]) -> None:
     """Call `callback` when the running backward pass ends."""
     compat.required(QUEUE_CALLBACK, FEATURE)(callback)
+
+
+def when_computed(roots: Sequence[Any], callback: Callable[[], None]) -> None:
+    """Call `callback` when the next pass from these tensors has its gradients, unless that pass is compiled."""
+    node = next(filter(None, (getattr(root, "grad_fn", None) for root in roots)), None)
+    if node is None or (COMPILED.partition(":")[0] in sys.modules and resolve_name(COMPILED)):
+        return
+
+    def started(_: Any) -> None:
+        handle.remove()
+        after_backward(never_compiled(callback))
+
+    handle = node.register_prehook(never_compiled(started))
 
 
 def current_node() -> Any:
@@ -36,18 +55,29 @@ def is_in_backward() -> bool:
 def is_partial_backward(root: Any) -> bool:
     """Return True if the running pass skips leaves of the graph below `root`, as torch.autograd.grad does."""
     will_execute = compat.required(WILL_EXECUTE, FEATURE)
-    seen = {root}
-    pending = [root]
-    while pending:
-        node = pending.pop()
-        if node is None:
-            continue
-        inputs = {function for function, _ in node.next_functions}
-        pending += inputs - seen
-        seen |= inputs
+    for node in _nodes([root]):
         try:
-            if not inputs and not will_execute(node):
+            if not node.next_functions and not will_execute(node):
                 return True
         except RuntimeError:  # torch raises this for a leaf that autograd.grad() computes.
             return True
     return False
+
+
+def multiplies_in_float32(outputs: Sequence[Any]) -> bool:
+    """Return True if the graph of these tensors shows products of matrices, and nothing in half precision."""
+    nodes = list(_nodes([getattr(output, "grad_fn", None) for output in outputs]))
+    types = {each.dtype for node in nodes for each in getattr(node, "_input_metadata", ())}
+    names = {node.name() for node in nodes}
+    is_visible = "CompiledFunctionBackward" not in names and not names.isdisjoint(("MmBackward0", "AddmmBackward0"))
+    return is_visible and torch.float32 in types and types.isdisjoint((torch.float16, torch.bfloat16))
+
+
+def _nodes(pending: list[Any]) -> Iterator[Any]:
+    seen = set(pending)
+    while pending:
+        if (node := pending.pop()) is not None:
+            yield node
+            inputs = {function for function, _ in node.next_functions}
+            pending += inputs - seen
+            seen |= inputs

@@ -1,12 +1,10 @@
 """Observe where a script blocks on a collective, and whether it communicates at all.
 
 A process group's public hooks report when a collective is issued, but not how long the caller then blocks. The methods
-through which Python code blocks are therefore wrapped, as is the one through which FSDP2 makes a stream wait. Waits
-within compiled graphs are not seen.
+through which Python code blocks are therefore wrapped, as is the one through which FSDP2 makes a stream wait.
 """
 
-import atexit
-import threading
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
@@ -17,24 +15,33 @@ import torch.distributed as dist
 
 from paceline._torch import compat
 from paceline._torch.fail_safe import fail_safe
-from paceline._torch.module_hooks import never_compiled
+from paceline._torch.module_hooks import skip_frames
 from paceline._torch.process_groups import C10D
 
-# The classes and their blocking methods. FSDP2 and plain collectives use the first, and DTensor the second.
+# The owners of blocking functions. FSDP2 and plain collectives use the first. DTensor and other functional collectives
+# use the operator, also in backward passes and compiled graphs; no graph depends on its `_op`.
 WAITS = {
     "torch.distributed:Work": ("wait",),
-    "torch.distributed._functional_collectives:AsyncCollectiveTensor": ("wait", "trigger_wait"),
-    "torch.nn.parallel:DistributedDataParallel": ("_sync_buffers",),  # It precedes each forward pass.
+    "torch:ops._c10d_functional.wait_tensor": ("_op",),
+    "torch:ops._c10d_functional.wait_tensor.default": ("_op",),
 }
+NEWER_WAITS = ("torch:ops._c10d_functional.wait_tensors", "torch:ops._c10d_functional.wait_tensors.default")
+SYNC_BUFFERS = "torch.nn.parallel:DistributedDataParallel._sync_buffers"  # It precedes each forward pass.
+COLLECTIVE = re.compile("_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier|end_coalescing)")
 ON_DEVICE = ("nccl", "xccl")
-HOOK_ID = 0x70616365  # Any number that no other hook of a process group has.
 GROUPS = f"{C10D}:_world"
 
 
 @fail_safe("waits for collectives")
-def observe(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True."""
-    for owner, names in WAITS.items():
+def observe(begin: Callable[[], bool | None], end: Callable[..., None]) -> None:
+    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True.
+
+    For DDP's own wait, `end` gets the argument False.
+    """
+    if (method := compat.optional(SYNC_BUFFERS, "waits for DDP's buffers are not measured")) is not None:
+        wrapper: Any = torch.nn.parallel.DistributedDataParallel
+        wrapper._sync_buffers = _observed(method, lambda _: begin(), lambda: end(False))
+    for owner, names in (WAITS | {owner: ("_op",) for owner in NEWER_WAITS if compat.find(owner)}).items():
         for name in names:
             method = compat.optional(f"{owner}.{name}", "waits in FSDP and tensor parallelism are not measured")
             if method is not None:
@@ -45,55 +52,43 @@ def observe(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
 def observe_streams(stream_class: Any, begin: Callable[[Any], bool | None], end: Callable[[], None]) -> None:
     """Call `begin` with a stream before it is made to wait for another, and `end` after it if that returned True."""
     with suppress(TypeError):  # The class of another vendor may be closed to changes.
-        stream_class.wait_event = _observed(stream_class.wait_event, begin, end)
+        stream_class.wait_event = _observed(stream_class.wait_event, lambda arguments: begin(arguments[0]), end)
 
 
 @fail_safe("synchronous collectives")
 def observe_synchronous(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin` and `end` in the same way around the existing groups' synchronous collectives, if torch has hooks.
+    """Call `begin` and `end` in the same way around synchronous collectives.
 
     On a device, those run in the current stream, and return nothing to wait for.
     """
-    begun = set[int]()
 
-    @fail_safe("synchronous collectives")
-    def before(operation: Any) -> None:
-        if not operation.async_op and begin():
-            begun.add(threading.get_ident())
+    def before(arguments: tuple[Any, ...]) -> bool | None:
+        return not getattr(arguments[-1], "asyncOp", False) and begin()
 
-    def after(*_: Any) -> None:
-        if threading.get_ident() in begun:
-            begun.remove(threading.get_ident())
-            end()
-
-    for group in _groups():
-        if hasattr(group, "register_pre_hook"):
-            group.register_pre_hook(HOOK_ID, never_compiled(before))
-            group.register_post_hook(HOOK_ID, never_compiled(after))
-    atexit.register(_remove_hooks)
+    for name in filter(COLLECTIVE.match, dir(dist.ProcessGroup)):
+        setattr(dist.ProcessGroup, name, _observed(getattr(dist.ProcessGroup, name), before, end))
 
 
-@fail_safe("synchronous collectives")
-def _remove_hooks() -> None:
-    """Remove the hooks from groups that the script has not destroyed. Freeing them after Python's end would crash."""
-    for group in _groups():
-        if hasattr(group, "unregister_pre_hook"):
-            group.unregister_pre_hook(HOOK_ID)
-            group.unregister_post_hook(HOOK_ID)
+@fail_safe("messages to single peers")
+def observe_messages(called: Callable[[], None]) -> None:
+    """Call `called` after each message to or from a single peer is issued."""
+    for name in ("send", "recv"):
+        setattr(dist.ProcessGroup, name, _observed(getattr(dist.ProcessGroup, name), lambda _: True, called))
 
 
 def _observed(
     method: Callable[..., Any], begin: Callable[[Any], bool | None], end: Callable[[], None]
 ) -> Callable[..., Any]:
     @wraps(method)
-    def wait(self: Any, *arguments: Any, **keywords: Any) -> Any:
-        if torch.compiler.is_compiling() or not begin(self):
-            return method(self, *arguments, **keywords)
+    def wait(*arguments: Any, **keywords: Any) -> Any:
+        if torch.compiler.is_compiling() or not begin(arguments):
+            return method(*arguments, **keywords)
         try:
-            return method(self, *arguments, **keywords)
+            return method(*arguments, **keywords)
         finally:
             end()
 
+    skip_frames(wait)
     return wait
 
 

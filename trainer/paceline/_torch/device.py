@@ -151,6 +151,20 @@ def memory_use(device: torch.device) -> Mapping[str, int]:
     }
 
 
+def allocator_retries(device: torch.device) -> int:
+    """Return how often the allocator has had to free its cache to find memory."""
+    statistics = getattr(module(device), "memory_stats", None) if has_streams(device) else None
+    return int(statistics(device).get("num_alloc_retries", 0)) if statistics else 0
+
+
+def leaves_tf32_unused(device: torch.device) -> bool:
+    """Return True if the device could multiply float32 matrices in TF32, but may not."""
+    if device.type != "cuda" or torch.version.hip or module(device).get_device_capability(device) < (8, 0):
+        return False
+    matmul = torch.backends.cuda.matmul  # Reading the older setting fails once a script has used the newer one.
+    return not (matmul.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else matmul.allow_tf32)
+
+
 class Readback:
     """A small tensor's value on its way to the host.
 

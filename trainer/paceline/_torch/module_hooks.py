@@ -2,7 +2,6 @@
 
 import copy
 import gc
-import warnings
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable
@@ -20,12 +19,12 @@ Hook = Callable[..., Any]
 SCRIPT_MODULE = "torch.jit._recursive:create_script_module"
 SKIP_FRAME_APIS = [
     f"torch._C._dynamo.eval_frame:{name}"
-    for name in ("set_code_exec_strategy", "_FrameExecStrategy", "_FrameAction.SKIP")
+    for name in ("set_code_exec_strategy", "_FrameExecStrategy", "_FrameAction.SKIP", "_FrameAction.DEFAULT")
 ]
 
 
 class Hooks(OrderedDict[int, Any]):
-    """A module's hooks. A copy is a plain OrderedDict without the keys in `own`.
+    """A module's hooks. A deep copy or pickle is a plain OrderedDict without the keys in `own`.
 
     The length leaves those out too, because torch.cuda.make_graphed_callables refuses a module that has hooks.
     """
@@ -39,6 +38,12 @@ class Hooks(OrderedDict[int, Any]):
 
     def __bool__(self) -> bool:
         return len(self.keys()) > 0
+
+    def copy(self) -> Any:
+        """Return all hooks, for a script that sets them aside and puts them back."""
+        copied = Hooks(self)
+        copied.own = self.own
+        return copied
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return OrderedDict((key, hook) for key, hook in self.items() if key not in self.own).__reduce_ex__(protocol)
@@ -55,32 +60,6 @@ def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
     flags[key] = True
     flags.own.add(key)
     _register(module, "_forward_hooks", never_compiled(after))
-
-
-class FirstTrainedModule:
-    """A search for the model: the first module with trainable parameters that is called with gradients enabled."""
-
-    def __init__(self) -> None:
-        self._found: weakref.ref[torch.nn.Module] | None = None
-        # This hook is gone before a compiled module runs, so torch's warning would only mislead.
-        warnings.filterwarnings("ignore", r"Using `torch\.compile\(module\)` when there are global hooks")
-        self._search()
-
-    def _search(self, *_: Any) -> None:
-        self._handle = torch.nn.modules.module.register_module_forward_pre_hook(never_compiled(self._called))
-
-    def take(self) -> torch.nn.Module | None:
-        """End the search, whose hook runs for every module, and hand over its result."""
-        found = None if self._found is None else self._found()
-        self._found = None
-        self._handle.remove()
-        return found
-
-    @fail_safe("forward passes")
-    def _called(self, module: torch.nn.Module, _: Any) -> None:
-        if torch.is_grad_enabled() and any(parameter.requires_grad for parameter in module.parameters()):
-            self._found = weakref.ref(module, self._search)  # A script may try a model, and discard it.
-            self._handle.remove()
 
 
 def _register(module: torch.nn.Module, table: str, hook: Hook) -> int:
@@ -107,12 +86,12 @@ def never_compiled(hook: Hook) -> Hook:
 
 
 @fail_safe("compiled models")
-def skip_frames(function: Hook) -> None:
-    """Keep torch.compile from compiling a function, and all that it calls, when it runs between graphs."""
+def skip_frames(function: Hook, recursively: bool = True) -> None:
+    """Keep torch.compile from compiling a function, and by default all that it calls, when it runs between graphs."""
     apis = [compat.optional(name, "forward and backward of compiled models are not timed") for name in SKIP_FRAME_APIS]
     if all(api is not None for api in apis):
-        set_strategy, strategy, skip = apis
-        set_strategy(function.__code__, strategy(skip, skip))
+        set_strategy, strategy, skip, default = apis
+        set_strategy(function.__code__, strategy(skip, skip if recursively else default))
 
 
 @cache

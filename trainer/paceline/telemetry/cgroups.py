@@ -17,11 +17,24 @@ def cpus(root: Path = ROOT) -> int:
     return max(1, min([allowed, *(quota // period for quota, period in quotas)]))
 
 
+def cpu_seconds(root: Path = ROOT) -> float | None:
+    """Return the CPU time that this process's cgroup has used, if it is known."""
+    for (nanoseconds,) in values(root, "cpuacct", "cpuacct.usage"):
+        return nanoseconds / 1e9
+    return next((int(words[1]) / 1e6 for words in _words(root, "", "cpu.stat") if words[:1] == ["usage_usec"]), None)
+
+
 def values(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
     """Yield the numbers in these files for this process's cgroup and each ancestor that sets a limit.
 
     `controller` is empty for cgroup v2.
     """
+    for words in _words(root, controller, *names):
+        if all(word.isdecimal() for word in words):  # No limit is `max` or -1.
+            yield [int(word) for word in words]
+
+
+def _words(root: Path, controller: str, *names: str) -> Iterator[list[str]]:
     try:
         entries = [line.split(":", 2) for line in (root / "proc/self/cgroup").read_text().splitlines()]
     except OSError:
@@ -32,5 +45,4 @@ def values(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
                 text = " ".join((root / "sys/fs/cgroup" / controller / folder / name).read_text() for name in names)
             except OSError:
                 continue  # A container sees its own cgroup at the top.
-            if all(word.isdecimal() for word in text.split()):  # No limit is `max` or -1.
-                yield [int(word) for word in text.split()]
+            yield text.split()

@@ -81,6 +81,10 @@ class ReportedWorker(Message, frozen=True):
     cpu: tuple[Positive, Positive, Positive, Finite, Finite] = CpuUse()
     script: tuple[bool, bool, bool, bool, Count, bool, Count, Count] = ScriptSetup()
     slowest_server: Count | None = None
+    free_cpus: Annotated[float, msgspec.Meta(ge=0, le=1 << 31)] | None = None
+    spawns_loaders: bool = False
+    blind_spot: str = ""
+    notes: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
 
     def facts(self) -> WorkerFacts:
         """Return the facts, with short, printable texts."""
@@ -88,4 +92,8 @@ class ReportedWorker(Message, frozen=True):
         node = printable(self.node, NODE_LENGTH) or None
         running, waiting = (min(1.0, max(0.0, share)) for share in self.cpu[3:])
         more = CpuUse(*self.cpu[:3], running, waiting), ScriptSetup(*self.script), self.slowest_server
-        return WorkerFacts(node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches, *more)
+        texts = printable(self.blind_spot, REASON_LENGTH), tuple(printable(note, REASON_LENGTH) for note in self.notes)
+        advice = self.free_cpus, self.spawns_loaders, *texts
+        return WorkerFacts(
+            node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches, *more, *advice
+        )

@@ -99,7 +99,7 @@ class NativeBackend(Backend):
         return connections_since(self._other_sockets).keys()
 
     def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
-        """Measure the steps of the first DDP model."""
+        """Measure a DDP model's steps and waits."""
         self._hooks.observe_ddp(wrapper)
 
     def report(self, values: dict[str, Any]) -> None:
@@ -177,7 +177,7 @@ class NativeBackend(Backend):
             self._optimizers.add(optimizer)
             self._final.add_optimizer(optimizer)
         if self._replicated is not None:
-            self._replicated.step_begins()
+            self._replicated.step_begins(optimizer)
             if counts:  # The norm of sharded gradients would need a collective.
                 self._joined.steps.sample_norm(self._model.parameters)
 

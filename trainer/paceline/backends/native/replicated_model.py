@@ -1,12 +1,16 @@
 """A model in DistributedDataParallel, whose weights can be compared between workers and written to the run folder."""
 
+from weakref import WeakKeyDictionary
+
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from paceline._torch.ddp import allows_uneven_inputs
 from paceline._torch.introspection import is_called_from
 from paceline._torch.tensor_watcher import TensorWatcher
 from paceline.backends.all_reduce.member import RingMember
+from paceline.model.description import trained_parameters
 from paceline.telemetry.worker.script_hooks import reduced_parameters
 
 PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
@@ -23,9 +27,14 @@ class ReplicatedModel:
         self.parameters = list(self._named.values())
         self._since_step = TensorWatcher.quick(self.parameters)
         self._should_agree = self.is_whole
+        self._optimizers = WeakKeyDictionary[Optimizer, bool]()  # Whether each updates this model.
+        self._is_updated = False  # In this step. A script may do anything with a model that it has finished.
 
-    def step_begins(self) -> None:
+    def step_begins(self, optimizer: Optimizer) -> None:
         """Stop comparing weights if the script lets them differ. Any optimizer's step counts."""
+        if optimizer not in self._optimizers:
+            self._optimizers[optimizer] = not set(self.parameters).isdisjoint(trained_parameters(optimizer))
+        self._is_updated |= self._optimizers[optimizer]
         self._should_agree = (
             self._should_agree
             and self._wrapper.require_backward_grad_sync
@@ -35,7 +44,8 @@ class ReplicatedModel:
 
     def step_ended(self, member: RingMember) -> None:
         """Report the weights' checksums if they are due."""
-        if self._should_agree:
+        if self._should_agree and self._is_updated:
+            self._is_updated = False
             self._since_step.reset()
             if member.weights_due():
                 member.report_checksums(0, list(self._named), self.parameters)

@@ -8,6 +8,7 @@ import torch
 
 from paceline._torch import autograd, collective_waits
 from paceline._torch import device as devices
+from paceline._torch.code_sites import StackReader
 from paceline._torch.fail_safe import fail_safe
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.wait_time import Waiting
@@ -25,11 +26,17 @@ class CollectiveWaits:
         self._clock = clock
         self._waiting = waiting
         self._device = device
-        self._thread = threading.get_ident()
+        self._stacks = StackReader(threading.get_ident())
         self._began = 0.0
-        self._has_waited = False
+        self.has_waited = False  # In this step.
+        self._stream_waited = False
+        self._has_sent = False
+        # The numbers of latest steps in a row with collectives but no timed wait, and with messages to single peers.
+        self.untimed_steps = 0
+        self.sending_steps = 0
         self._operations = collective_waits.operation_count()
-        collective_waits.observe(self._begin, self._end)
+        collective_waits.observe(self.begin, self.end)
+        collective_waits.observe_messages(self._sent)
         if clock.is_on_device:
             self._stream = devices.module(device).current_stream(device)
             collective_waits.observe_streams(devices.module(device).Stream, self._begin_on, self._end_on)
@@ -39,37 +46,51 @@ class CollectiveWaits:
         """Check whether any process group was used since the first step, and follow the script's stream."""
         if self._clock.is_on_device:  # Lightning constructs DDP in a stream that it never uses again.
             self._stream = devices.module(self._device).current_stream(self._device)
-        if not self.has_communicated:
-            operations = collective_waits.operation_count()
-            self.has_communicated = self._has_waited or operations is None or operations != self._operations
+        operations = collective_waits.operation_count()
+        has_issued = operations != self._operations
+        self.has_communicated |= self.has_waited or operations is None or has_issued
+        self.untimed_steps = (
+            self.untimed_steps + 1 if has_issued and not (self.has_waited or self._stream_waited) else 0
+        )
+        self.sending_steps = self.sending_steps + 1 if self._has_sent else 0
+        self._operations = operations
+        self.has_waited = self._stream_waited = self._has_sent = False
+
+    def _sent(self) -> None:
+        self._has_sent = True
 
     @fail_safe("waits for collectives")
-    def _begin(self) -> bool:
+    def begin(self) -> bool:
+        """Start a wait, and return True if it is timed."""
         if self._waiting.active:
             return False
-        if not (self._begin_on() if self._clock.is_on_device else threading.get_ident() == self._thread):
+        if not (self._begin_on() if self._clock.is_on_device else self._clock.is_training_thread()):
             return False
         self._waiting.mark(True)
         self._began = time.perf_counter()
         return True
 
     @fail_safe("waits for collectives")
-    def _end(self) -> None:
+    def end(self, is_listed: bool = True) -> None:
+        """End a timed wait. If it `is_listed`, the step keeps its stack."""
+        seconds = time.perf_counter() - self._began
+        stack = self._stacks.read_own() if is_listed else ()
         if self._clock.is_on_device:
-            self._clock.end_device_wait()
+            self._clock.end_device_wait(stack)
         else:
-            self._clock.add_wait(time.perf_counter() - self._began)
+            self._clock.add_wait(seconds, stack)
         self._waiting.mark(False)
-        self._has_waited = True
+        self.has_waited = True
 
     @fail_safe("the device's waits")
     def _begin_on(self, stream: Any = None) -> bool:
         """Start a wait of `stream`, by default the current one, if that is the stream on which the model computes."""
-        if threading.get_ident() != self._thread and not autograd.is_in_backward():
+        if not self._clock.is_training_thread() and not autograd.is_in_backward():
             return False  # A thread that saves a checkpoint has the same current stream.
         current = devices.module(self._device).current_stream(self._device)
         return current == self._stream and stream in (None, current) and self._clock.begin_device_wait()
 
     @fail_safe("the device's waits")
     def _end_on(self) -> None:
-        self._clock.end_device_wait()
+        self._clock.end_device_wait(self._stacks.read_own())
+        self._stream_waited = True

@@ -7,6 +7,7 @@ a result looks long. Events show when the device reached each point. They are re
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -33,6 +34,23 @@ class DeviceTimeline:
         self._last = Stamp(devices.record_event(device, timing=True), time.perf_counter())
         self._waits = deque[tuple[Stamp, Stamp]](maxlen=MAX_WAITS)
         self._converted_until = 0.0
+        self._stream = devices.module(device).current_stream(device)
+
+    def follow_stream(self) -> None:
+        """Take the calling thread's current stream for the training's."""
+        self._stream = devices.module(self._device).current_stream(self._device)
+
+    def is_capturing(self) -> bool:
+        """Return True if the calling thread captures a graph."""
+        return devices.is_capturing(self._device)
+
+    def is_idle(self) -> bool | None:
+        """Return whether the training's stream has no queued work, or None if it cannot be asked."""
+        with suppress(AttributeError, RuntimeError), devices.beside_captures():
+            # A query would invalidate a capture of the same stream, and only the default one is never captured.
+            if self._stream == devices.module(self._device).default_stream(self._device):
+                return bool(self._stream.query())
+        return None
 
     def stamp(self, before: float = 0.0) -> Stamp:
         """Mark the moment `before` seconds ahead of the point that the device's stream has been given work up to."""

@@ -6,11 +6,11 @@ import socket
 import threading
 import time
 from contextlib import suppress
+from enum import Enum, auto
 from functools import lru_cache
 
 import msgspec
 
-from paceline._torch import code_sites
 from paceline._torch.code_sites import Site, StackReader
 from paceline._torch.fail_safe import fail_safe
 
@@ -20,15 +20,21 @@ FRESH_SECONDS = 1.0  # An answer arrives after the sample that asked for it, and
 WORKER_LOOP = "_worker_loop"
 
 
+class LoaderState(Enum):
+    """What the loader that the training thread is in does."""
+
+    STARTING = auto()  # It creates its processes, waits for their first batch, or shuts them down.
+    REFILLING = auto()  # It waits for an epoch's first batch from persistent processes.
+    RUNNING = auto()
+
+
 class LoaderSamples:
-    """One worker's link to its loaders' processes. The thread that forks them records their settings."""
+    """One worker's link to its loaders' processes. `TimedLoaders` sets `state` and `is_forking`."""
 
     def __init__(self) -> None:
-        self.processes = 0
-        self.is_persistent = False
-        self.started_at = 0.0  # When the latest process was forked (time.perf_counter).
+        self.state = LoaderState.RUNNING
+        self.is_forking = False
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # The worker's end, and that of all children.
-        self._is_forking_loader = False
         self._latest: tuple[Site, ...] = ()
         self._latest_at = 0.0
 
@@ -51,23 +57,18 @@ class LoaderSamples:
 
     @fail_safe("the loader's processes")
     def _before_fork(self) -> None:
-        loader = code_sites.forking_loader()
-        self._is_forking_loader = loader is not None
-        if loader is not None:
-            self.processes = int(getattr(loader, "num_workers", 0))
-            self.is_persistent = bool(getattr(loader, "persistent_workers", False))
-            self.started_at = time.perf_counter()
-            if self._sockets is None:
-                own, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
-                own.setblocking(False)
-                theirs.setblocking(True)
-                self._sockets = own, theirs
+        if self.is_forking and self._sockets is None:
+            own, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
+            own.setblocking(False)
+            theirs.setblocking(True)
+            self._sockets = own, theirs
 
     @fail_safe("the loader's processes")
     def _in_child(self) -> None:
-        if self._is_forking_loader and self._sockets is not None:
+        if self.is_forking and self._sockets is not None:
             arguments = self._sockets[1], threading.get_ident()
             threading.Thread(target=_answer, args=arguments, name="sampler", daemon=True).start()
+        self.is_forking = False
         self._sockets = None
         self._latest = ()
 

@@ -1,5 +1,6 @@
 """Read what the machine itself says about a worker's speed: waits for a CPU, throttling, and the GPU's clock."""
 
+import os
 import statistics
 import threading
 import time
@@ -19,6 +20,7 @@ from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 THROTTLING_SECONDS = 20.0  # The shares of throttling and of waiting for a CPU cover about this long.
+SHORTEST_SECONDS = 0.2  # The kernel counts idle time in ticks of 10 ms.
 SERVER_STEPS = 50  # The slowest server is the one that was slowest in most of these steps.
 # NVML's reasons for a lower clock that point to the machine, by the name of their bit.
 GPU_LIMITS = {
@@ -41,7 +43,10 @@ class MachineState:
         self.script = ScriptSetup()
         self.slowest_servers = deque[int](maxlen=SERVER_STEPS)
         self._node = node
-        self._stage = 0
+        self._stage: int | None = None
+        self.has_untimed_waits = False
+        self.sends_to_peers = False
+        self._idle = deque[tuple[float, float, float]]()  # When, the CPUs' idle seconds, and the cgroup's used ones.
         self.repeats_batches = False
         self._periods = deque[tuple[float, float, float]]()  # When, all scheduling periods, and the throttled ones.
 
@@ -62,25 +67,48 @@ class MachineState:
         if self._thread is None:
             self._thread = threading.get_native_id(), torch.get_num_threads()
 
-    def read(self, device: torch.device, script: ScriptSetup) -> ReportedWorker:
+    def read(
+        self, device: torch.device, script: ScriptSetup, spawns_loaders: bool, notes: tuple[str, ...]
+    ) -> ReportedWorker:
         """Return the current state. A value that this machine does not offer is left out."""
         clock, limits = gpu_state(device)
         server = statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None
-        more = self.repeats_batches, self._cpu_use(device, script.loader_processes), script, server
-        return ReportedWorker(self._node, self._stage, self._throttled(), clock, limits, *more)
+        more = self.repeats_batches, self._cpu_use(device), script, server, self._free_cpus(), spawns_loaders
+        return ReportedWorker(
+            self._node, self._stage or 0, self._throttled(), clock, limits, *more, self._blind_spot(), notes
+        )
 
-    def _cpu_use(self, device: torch.device, loaders: int) -> CpuUse:
+    def _blind_spot(self) -> str:
+        if self.sends_to_peers and self._stage is None:
+            return "it sends to single peers, and its pipeline stage is unknown"
+        return "its waits for collectives are not timed" if self.has_untimed_waits else ""
+
+    def _free_cpus(self) -> float | None:
+        """Return how many of the allowed CPUs were idle recently, and within the cgroup's limit."""
+        try:
+            rows = [line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu")]
+            allowed = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+            ticks = sum(int(row[4]) + int(row[5]) for row in rows if row[0] in allowed)  # Idle, and waiting for I/O.
+            usage = cgroups.cpu_seconds() if self._cpus < len(allowed) else 0.0
+        except (OSError, ValueError, IndexError):
+            return None
+        if usage is None or not ticks:
+            return None
+        seconds, idle, used = _growth(self._idle, ticks / os.sysconf("SC_CLK_TCK"), usage)
+        return max(0.0, min(idle / seconds, self._cpus - used / seconds)) if seconds > SHORTEST_SECONDS else None
+
+    def _cpu_use(self, device: torch.device) -> CpuUse:
         """Read from the kernel how long the training thread has run, and how long it has waited for a CPU."""
+        known = CpuUse(self._cpus, self._workers + self._servers)
         if self._thread is None or devices.has_streams(device):  # A device keeps working while the host waits.
-            return CpuUse()
+            return known
         thread, threads = self._thread
         try:
             running, waiting, _ = map(int, Path(f"/proc/self/task/{thread}/schedstat").read_text().split())
         except (OSError, ValueError):
-            return CpuUse()
+            return known
         seconds, ran, waited = _growth(self._scheduled, running / 1e9, waiting / 1e9)
-        processes = self._workers * (1 + loaders) + self._servers
-        return CpuUse(self._cpus, processes, threads, ran / seconds, waited / seconds) if seconds else CpuUse()
+        return known._replace(threads=threads, running=ran / seconds, waiting=waited / seconds) if seconds else known
 
     @cached_property
     def _cpus(self) -> int:

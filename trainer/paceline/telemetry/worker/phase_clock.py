@@ -1,13 +1,17 @@
 """Divide a step's wall time into phases. Every moment belongs to exactly one, so they add up to the whole."""
 
+import os
 import threading
 import time
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from types import MappingProxyType
 from typing import NamedTuple
 
+from paceline._torch import autograd
+from paceline._torch.code_sites import Site
 from paceline.telemetry.reported_step import BETWEEN
 from paceline.telemetry.worker.device_timeline import DeviceTimeline, Stamp
 
@@ -21,6 +25,11 @@ class DeviceWait(NamedTuple):
     mark: int
     begin: Stamp
     end: Stamp
+    stack: tuple[Site, ...] = ()
+
+    def seconds(self) -> float:
+        """Return the length of the finished wait."""
+        return float(self.begin.event.elapsed_time(self.end.event)) / 1e3
 
 
 class DeviceMarks(NamedTuple):
@@ -51,9 +60,9 @@ class DeviceMarks(NamedTuple):
     def waited(self, only: int | None = None) -> dict[int, float]:
         """Return the seconds that the stream waited within each phase of the finished step, or within `only` one."""
         seconds = defaultdict[int, float](float)
-        for mark, begin, end in self.waits:
-            if only in (None, mark):
-                seconds[mark] += float(begin.event.elapsed_time(end.event)) / 1e3
+        for wait in self.waits:
+            if only in (None, wait.mark):
+                seconds[wait.mark] += wait.seconds()
         return seconds
 
     def _all(self) -> list[Stamp]:
@@ -69,6 +78,8 @@ class Step(NamedTuple):
     marks: Sequence[tuple[str, float]]
     end: float
     device: DeviceMarks | None = None
+    # Seconds of the phase `wait`, by the stack that waited. The rest is DDP's or Paceline's own exchange.
+    waits: Mapping[tuple[Site, ...], float] = MappingProxyType({})
 
     @property
     def wall(self) -> float:
@@ -94,12 +105,14 @@ class Step(NamedTuple):
         ]
 
     def backward_passes(self) -> list[float]:
-        """Return, for each backward pass, the seconds of the wait that follows it."""
-        return [
-            end - start if phase == "wait" else 0.0
-            for (before, _, _), (phase, start, end) in pairwise(self.intervals())
-            if before == "backward" != phase
-        ]
+        """Return the seconds of the wait after each backward pass, for the update that has the most passes."""
+        updates: list[list[float]] = [[]]
+        for (before, _, _), (phase, start, end) in pairwise(self.intervals()):
+            if before == "backward" != phase:
+                updates[-1].append(end - start if phase == "wait" else 0.0)
+            if phase == "apply":
+                updates.append([])
+        return max(updates, key=len)
 
     def as_run(self) -> "Step":
         """Return the step with the times at which the device ran it. The device must have finished it."""
@@ -112,7 +125,11 @@ class Step(NamedTuple):
             marks.append((phase, start))
             if waited[index] > 0:  # As on the host, a phase's waits become one `wait` at its end.
                 marks.append(("wait", max(start, stop - waited[index])))
-        return Step(marks, end)
+        waits = dict(self.waits)
+        for wait in self.device.waits:
+            if wait.stack:
+                waits[wait.stack] = waits.get(wait.stack, 0.0) + wait.seconds()
+        return Step(marks, end, None, waits)
 
 
 class PhaseClock:
@@ -120,7 +137,11 @@ class PhaseClock:
 
     def __init__(self) -> None:
         self.phase = "other"
-        self._thread = threading.get_ident()  # The training thread.
+        self.has_gradients = True  # False while the training thread has turned them off.
+        self.is_evaluating = False  # The script passes over a DataLoader's batches without gradients.
+        self.uses_float32: bool | None = None  # Whether the device multiplies matrices only in float32.
+        self._thread = os.getpid(), threading.get_ident()  # The training thread.
+        self._waits: dict[tuple[Site, ...], float] = {}
         self._since = time.perf_counter()
         self._marks = [(self.phase, self._since)]
         self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
@@ -154,7 +175,24 @@ class PhaseClock:
 
     def follow_thread(self) -> None:
         """Make the calling thread the training thread."""
-        self._thread = threading.get_ident()
+        self._thread = os.getpid(), threading.get_ident()
+
+    def is_training_thread(self) -> bool:
+        """Return True in the training thread, and False in its forks."""
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def can_ask_device(self) -> bool:
+        """Return True if there is a device, and the calling thread captures no graph on it."""
+        return self._timeline is not None and not self._timeline.is_capturing()
+
+    def is_device_idle(self) -> bool | None:
+        """Return whether the training's stream has no queued work, or None if that is unknown. Any thread may ask."""
+        return None if self._timeline is None else self._timeline.is_idle()
+
+    def gradient_mode_changed(self, is_enabled: bool) -> None:
+        """Record the calling thread's gradient mode. That within a backward pass is not the script's choice."""
+        if threading.get_ident() == self._thread[1] and (is_enabled or not autograd.is_in_backward()):
+            self.has_gradients = is_enabled
 
     def is_waiting(self) -> bool:
         """Return True while the host or the device waits for other workers. Any thread may ask."""
@@ -169,6 +207,8 @@ class PhaseClock:
     def forward_called(self) -> None:
         """Record that a model is called with gradients enabled."""
         self.last_forward = time.perf_counter()
+        self.has_gradients = True
+        self.is_evaluating = False
 
     def evaluation_called(self) -> None:
         """Record that a model is called with gradients disabled."""
@@ -188,10 +228,12 @@ class PhaseClock:
         """Record when the newest gradient was ready, or with None that this step has none yet."""
         self.last_gradient = at
 
-    def add_wait(self, seconds: float) -> None:
+    def add_wait(self, seconds: float, stack: tuple[Site, ...] = ()) -> None:
         """Record that this much of the current phase was spent in a collective. Other threads' waits are ignored."""
-        if threading.get_ident() == self._thread:
+        if self.is_training_thread():
             self.waited += seconds
+            if stack:
+                self._waits[stack] = self._waits.get(stack, 0.0) + seconds
 
     def begin_device_wait(self) -> bool:
         """Mark that the device's stream is about to wait. Return False if that is within another wait."""
@@ -202,12 +244,12 @@ class PhaseClock:
         self._wait_began = self._timeline.stamp()
         return True
 
-    def end_device_wait(self) -> None:
+    def end_device_wait(self, stack: tuple[Site, ...] = ()) -> None:
         """Mark the end of that wait."""
         began = self._wait_began
         self._wait_began = None
         if began is not None and self._timeline is not None:
-            self._device_waits.append(DeviceWait(len(self._marks) - 1, began, self._timeline.stamp()))
+            self._device_waits.append(DeviceWait(len(self._marks) - 1, began, self._timeline.stamp(), stack))
 
     def gradients_reduced(self) -> None:
         """End a backward pass that has reduced its gradients as it went. Its waits count as gradient latency."""
@@ -249,8 +291,11 @@ class PhaseClock:
         if self._timeline is not None:
             device = DeviceMarks(self._timeline, self._stamps, self._ready, self._device_waits, self._reduced_in)
             self._device_waits = []
+            self._timeline.follow_stream()
         self._reduced_in = None
-        step = Step(self._marks[:-1], self._since, device)
+        step = Step(self._marks[:-1], self._since, device, self._waits)
+        self._waits = {}
+        self.is_evaluating = False
         self._marks = self._marks[-1:]
         self._stamps = self._stamps[-1:]
         self._ready = None

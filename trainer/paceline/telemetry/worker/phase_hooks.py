@@ -1,7 +1,7 @@
-"""Time the forward and backward phases of a step with hooks on the model."""
+"""Time the forward and backward phases of a step with hooks on a model that was passed to paceline.distribute()."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import Any
@@ -32,7 +32,7 @@ class Observer:
 
     def __init__(
         self,
-        model: torch.nn.Module,
+        model: torch.nn.Module | None,
         device: torch.device,
         clock: PhaseClock,
         injected_delay: InjectedDelay,
@@ -48,7 +48,8 @@ class Observer:
         self._leaf_hooks: dict[object, RemovableHandle] = {}  # At most one for each model.
         self.inputs = InputChecksums()
         self.input_size = 0  # The elements that the models have been called with in this step.
-        self.watch(model, backward_begins)
+        if model is not None:
+            self.watch(model, backward_begins)
 
     def watch(self, model: torch.nn.Module, backward_begins: Callable[[], None] | None = None) -> None:
         """Time this model too, and call `backward_begins` when a backward pass reaches its output."""
@@ -65,6 +66,12 @@ class Observer:
         self.clock.gradient_ready(None)
         self.input_size = 0
         self._is_stamp_queued = False
+
+    @fail_safe("the precision")
+    def read_precision(self, outputs: Sequence[Any]) -> None:
+        """Record the precision of the first graph on a device. A model may enter autocast within its forward()."""
+        if self.clock.is_on_device and self.clock.uses_float32 is None:
+            self.clock.uses_float32 = autograd.multiplies_in_float32(outputs)
 
     def check_not_captured(self) -> None:
         """Raise UsageError if the script is capturing a graph."""
@@ -102,16 +109,21 @@ class Observer:
 
     @fail_safe("forward passes")
     def _forward(self, _: torch.nn.Module, *arguments: Any) -> None:
-        if not torch.is_grad_enabled():
+        if torch.is_grad_enabled():
+            self.forward_begins(arguments)
+        else:
             self.clock.evaluation_called()
-            return
+
+    def forward_begins(self, arguments: Any, is_slowed: bool = True) -> None:
+        """Start a forward pass with gradients."""
         if not devices.is_capturing(self.device):  # The checksums would become part of the script's graph.
             self.inputs.add(arguments)
         self.input_size += elements_in(arguments)
         self.backward_ended()
         self.clock.forward_called()
         self.clock.enter("forward")
-        self._injected_delay.pause(Slowed.COMPUTE)
+        if is_slowed:
+            self._injected_delay.pause(Slowed.COMPUTE)
 
     @fail_safe("backward passes")
     def _forward_done(self, backward: Callable[[Any], None], _: torch.nn.Module, __: Any, output: Any) -> None:
@@ -123,6 +135,7 @@ class Observer:
             return
         if self.clock.is_on_device:  # The script's next lines cost nothing until the device has got here.
             self.clock.enter("forward")
+            self.read_precision([tensor])
         if tensor.grad_fn is not None:
             tensor.grad_fn.register_prehook(backward)  # This is cheaper than a hook on the tensor.
             return

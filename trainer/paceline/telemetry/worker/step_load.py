@@ -12,14 +12,17 @@ SEQUENCES = (tuple, list)
 CONTAINERS = (tuple, list, dict, Mapping)  # The check for an abstract class is slow, so it comes last.
 
 
+def first_part(batch: Any) -> Any:
+    """Return the first item of a batch's containers."""
+    while isinstance(batch, tuple | list) and batch:
+        batch = batch[0]
+    return next(iter(batch.values()), batch) if isinstance(batch, Mapping) else batch
+
+
 def samples_in(batch: Any) -> int:
     """Return the length of a batch's first part, or 0 if it has none."""
     try:
-        while isinstance(batch, tuple | list) and batch:
-            batch = batch[0]
-        if isinstance(batch, Mapping):
-            batch = next(iter(batch.values()), batch)
-        return len(batch)
+        return len(first_part(batch))
     except Exception:  # A batch may be any object of the script's, and counting must not end the training.
         return 0
 

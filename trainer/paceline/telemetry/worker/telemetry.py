@@ -9,6 +9,8 @@ from functools import partial
 import torch
 
 from paceline._torch import device as devices
+from paceline._torch import entry_points
+from paceline._torch.fail_safe import fail_safe
 from paceline.telemetry import metrics
 from paceline.telemetry.metrics import Instruments
 from paceline.telemetry.process_trace import ProcessTrace
@@ -21,11 +23,15 @@ from paceline.telemetry.worker.sample_totals import SampleTotals
 from paceline.telemetry.worker.stack_sampler import StackSampler
 from paceline.telemetry.worker.step_load import StepLoad
 from paceline.telemetry.worker.step_metrics import StepMetrics
+from paceline.telemetry.worker.timed_loaders import TimedLoaders
 from paceline_core import metric_series
 from paceline_core.diagnosis import samples
 from paceline_core.launch import Launch
 
 EXCHANGE_SECONDS = 0.001  # Under no_sync, DDP ends a backward pass faster than this.
+FLOAT32 = 'The model computes in float32; use torch.autocast or torch.set_float32_matmul_precision("high").'
+UNPINNED = "Batches are not in pinned memory; set pin_memory=True, and copy them with non_blocking=True."
+RETRIES = "The allocator ran out of memory and retried; set PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True."
 
 
 @dataclass(frozen=True)
@@ -39,6 +45,7 @@ class WorkerTelemetry:
     load: StepLoad
     machine: MachineState
     sampler: StackSampler
+    loaders: TimedLoaders
     sample_limit: int
     after_step: Sequence[Callable[[int], None]] = ()  # The training thread calls these with each step's number.
     total_correction: TotalCorrection = field(default_factory=TotalCorrection)
@@ -68,6 +75,8 @@ class WorkerTelemetry:
         sampler = StackSampler(clock)
         if samples_stacks:
             sampler.loaders.watch()
+        loaders = TimedLoaders(clock, sampler.loaders)
+        entry_points.observe_gradient_mode(clock.gradient_mode_changed)
         return cls(
             Instruments((), {}, metrics.DETAILED),
             clock,
@@ -76,8 +85,14 @@ class WorkerTelemetry:
             StepLoad(),
             machine,
             sampler,
+            loaders,
             samples.MAX_ENTRIES,
-            after_step=(*after_step, machine.step_ended, *([sampler.step_ended] if samples_stacks else [])),
+            after_step=(
+                *after_step,
+                machine.step_ended,
+                loaders.step_ended,
+                *([sampler.step_ended] if samples_stacks else []),
+            ),
         )
 
     def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
@@ -97,15 +112,24 @@ class WorkerTelemetry:
         passes = [row.step.backward_passes() for row in step_metrics.latest]
         exchanges = min((sum(wait >= EXCHANGE_SECONDS for wait in waits) for waits in passes), default=1)
         script = self.machine.script._replace(
-            loader_processes=self.sampler.loaders.processes,
-            has_persistent_loader=self.sampler.loaders.is_persistent,
+            loader_processes=self.loaders.training.processes,
+            has_persistent_loader=self.loaders.training.is_persistent,
             backward_passes=max(map(len, passes), default=1),
             exchanges=1 if self.clock.reduces_in_backward else exchanges,
         )
-        state = self.machine.read(device, script)
+        state = self.machine.read(device, script, self.loaders.training.spawns, self._notes(device) or ())
         if state.throttled is not None:
             self.metrics.set(metrics.THROTTLED, state.throttled)
         return state
+
+    @fail_safe("the use of the device")
+    def _notes(self, device: torch.device) -> tuple[str, ...]:
+        applies = {
+            FLOAT32: self.clock.uses_float32 and devices.leaves_tf32_unused(device),
+            UNPINNED: self.loaders.is_unpinned,
+            RETRIES: devices.allocator_retries(device) > 0,
+        }
+        return tuple(note for note in applies if applies[note])
 
     def count_samples(self, count: int) -> None:
         """Record the size of a batch that the script receives, unless another worker counts the same batch."""
