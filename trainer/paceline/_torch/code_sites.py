@@ -5,6 +5,7 @@ import gc
 import os
 import sys
 import sysconfig
+import threading
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -16,6 +17,8 @@ import torch
 MAX_FRAMES = 500  # The innermost ones.
 MAX_SITES = 20_000
 PACKAGE = f"{Path(__file__).parents[1]}/"
+WRAPPERS = f"{PACKAGE}_torch/entry_points.py"  # Stacks leave these frames out.
+CALLER_FRAMES = 20
 STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
 ROOTS = ("LOAD_GLOBAL", "LOAD_NAME")
 ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD")
@@ -51,14 +54,38 @@ class StackReader:
     def __init__(self, thread: int) -> None:
         self._thread = thread
         self._sites: dict[tuple[int, int], tuple[Site, CodeType]] = {}  # The code is kept, so that its id stays unique.
+        self._own: dict[tuple[int, ...], tuple[Site, ...]] = {}
         self._folder = os.getcwd() + os.sep
         main = getattr(sys.modules.get("__main__"), "__package__", None)
         self._main_package = f"{main}." if main else None  # An installed program is the user's too.
 
     def read(self) -> tuple[Site, ...]:
         """Return the stack, outermost first. It is empty if the thread has ended."""
+        return self._read(self._thread)
+
+    def read_own(self) -> tuple[Site, ...]:
+        """Return the caller's stack without Paceline's innermost frames, below the thread's if it is another's.
+
+        For speed, calls with the same innermost CALLER_FRAMES frames all get the stack of the first.
+        """
+        places: list[int] = []
+        frame = sys._getframe().f_back
+        for _ in range(CALLER_FRAMES):
+            if frame is not None:
+                places += id(frame.f_code), frame.f_lasti
+                frame = frame.f_back
+        if (key := tuple(places)) not in self._own:
+            if len(self._own) >= MAX_SITES:
+                self._own.clear()
+            sites = [site for each in dict.fromkeys((self._thread, threading.get_ident())) for site in self._read(each)]
+            while sites and sites[-1].owner is Owner.PACELINE:
+                sites.pop()
+            self._own[key] = tuple(sites)
+        return self._own[key]
+
+    def _read(self, thread: int) -> tuple[Site, ...]:
         sites: list[Site] = []
-        for frame, offset in _frames(self._thread):
+        for frame, offset in _frames(thread):
             key = id(frame.f_code), offset
             if (known := self._sites.get(key)) is None:
                 if len(self._sites) >= MAX_SITES:
@@ -95,17 +122,6 @@ class StackReader:
         return Owner.LIBRARY if "-packages/" in path or path.startswith((*STANDARD_LIBRARY, "<")) else Owner.USER
 
 
-def forking_loader() -> object | None:
-    """Return the DataLoader that is starting its processes in this thread, if there is one."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_code.co_qualname.endswith("MultiProcessingDataLoaderIter.__init__"):
-            loader: object = frame.f_locals.get("loader")
-            return loader
-        frame = frame.f_back
-    return None
-
-
 def _frames(thread: int) -> list[tuple[FrameType, int]]:
     """Return a thread's frames with their current offsets, innermost first."""
     # Python 3.11 can deadlock if it collects garbage while it creates these frame objects (CPython issue 106883).
@@ -116,7 +132,8 @@ def _frames(thread: int) -> list[tuple[FrameType, int]]:
         frames: list[tuple[FrameType, int]] = []
         frame = sys._current_frames().get(thread)
         while frame is not None and len(frames) < MAX_FRAMES:
-            frames.append((frame, frame.f_lasti))
+            if frame.f_code.co_filename != WRAPPERS:
+                frames.append((frame, frame.f_lasti))
             frame = frame.f_back
         return frames
     finally:

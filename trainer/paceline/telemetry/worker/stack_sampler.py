@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from paceline._torch.code_sites import Site, StackReader
 from paceline._torch.fail_safe import fail_safe
-from paceline.telemetry.worker.loader_samples import LoaderSamples
+from paceline.telemetry.worker.loader_samples import LoaderSamples, LoaderState
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.stack_rules import awaits_loader
 
@@ -96,7 +96,7 @@ class StackSampler:
         stack = reader.read()
         if phase == "data":
             stack += self.loaders.stack() if awaits_loader(stack) else ()
-        is_loader_new = self.loaders.started_at > max(self._trained_at, clock.last_forward or 0.0)
+        is_loader_new = self.loaders.state is LoaderState.STARTING
         has_evaluated = clock.has_only_evaluated(self._trained_at)
         sample = Sample(due, taken, mean + taken - due, stack, phase, ran_python, has_evaluated, is_loader_new)
         with self._lock:
