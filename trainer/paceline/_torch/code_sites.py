@@ -61,7 +61,7 @@ class StackReader:
 
     def read(self) -> tuple[Site, ...]:
         """Return the stack, outermost first. It is empty if the thread has ended."""
-        return self._read(self._thread)
+        return self._read(_frames(self._thread))
 
     def read_own(self) -> tuple[Site, ...]:
         """Return the caller's stack without Paceline's innermost frames, below the thread's if it is another's.
@@ -77,15 +77,19 @@ class StackReader:
         if (key := tuple(places)) not in self._own:
             if len(self._own) >= MAX_SITES:
                 self._own.clear()
-            sites = [site for each in dict.fromkeys((self._thread, threading.get_ident())) for site in self._read(each)]
+            sites = [
+                site
+                for each in dict.fromkeys((self._thread, threading.get_ident()))
+                for site in self._read(_frames(each))
+            ]
             while sites and sites[-1].owner is Owner.PACELINE:
                 sites.pop()
             self._own[key] = tuple(sites)
         return self._own[key]
 
-    def _read(self, thread: int) -> tuple[Site, ...]:
+    def _read(self, frames: list[tuple[FrameType, int]]) -> tuple[Site, ...]:
         sites: list[Site] = []
-        for frame, offset in _frames(thread):
+        for frame, offset in frames:
             key = id(frame.f_code), offset
             if (known := self._sites.get(key)) is None:
                 if len(self._sites) >= MAX_SITES:
