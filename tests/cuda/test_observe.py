@@ -4,6 +4,8 @@ import sys
 
 import pytest
 
+from paceline.observe.rank_logs import DECODER
+from paceline.telemetry.worker.telemetry import FLOAT32, UNPINNED
 from tests.cuda.jobs import OBSERVE, assert_same_weights, free_port, python, start, torchrun
 
 # The observer starts new interpreters, which matters here: a forked process skips the C++ destructors at its exit.
@@ -50,3 +52,28 @@ def test_rank_that_raises_keeps_its_exit_code(tmp_path):
     assert job.code == 1
     assert "the script's own error" in job.output
     assert "SIGSEGV" not in job.output
+
+
+NOTES = """
+import sys, torch
+is_tuned = sys.argv[1] == "True"
+model = torch.nn.Linear(4, 4).cuda()
+optimizer = torch.optim.SGD(model.parameters())
+for batch in torch.utils.data.DataLoader(torch.ones(8, 4), 2, pin_memory=is_tuned):
+    with torch.autocast("cuda", enabled=is_tuned):
+        loss = model(batch.cuda()).sum()
+    loss.backward()
+    optimizer.step()
+torch.cuda.synchronize()
+assert sys.modules["sitecustomize"]._observed_rank()._telemetry.clock.is_device_idle()
+print("has TF32:", torch.cuda.get_device_capability() >= (8, 0))
+"""
+
+
+@pytest.mark.parametrize("is_tuned", [False, pytest.param(True, marks=pytest.mark.sweep)])
+def test_float32_and_unpinned_batches_are_noted(tmp_path, is_tuned):
+    job = start(tmp_path, [*OBSERVE, sys.executable, "-c", NOTES, str(is_tuned)], gpus=1)
+    assert (job.code, "stopped measuring" in job.output) == (0, False), job.output
+    records = DECODER.decode_lines(next(tmp_path.rglob("rank-*.jsonl")).read_bytes())
+    expected = (FLOAT32, UNPINNED) if "has TF32: True" in job.output else (UNPINNED,)
+    assert [record.worker.notes for record in records if record.worker][-1] == (() if is_tuned else expected)

@@ -16,9 +16,9 @@ from paceline._torch import (
     collective_waits,
     compat,
     ddp,
+    entry_points,
     grad_scaler,
     introspection,
-    loader_hook,
     module_hooks,
     optimizer_hooks,
     process_groups,
@@ -57,7 +57,12 @@ def an_optimizer(kind=torch.optim.SGD):
         profiler.ENABLE_RECORDING,
         collective_waits.GROUPS,
         sharding.COLLECTIVE_COUNT,
-        loader_hook.LOADER_ITERATOR,
+        autograd.COMPILED,
+        collective_waits.SYNC_BUFFERS,
+        entry_points.BACKWARD,
+        entry_points.ITERATOR_RESET,
+        entry_points.ITERATOR_SHUTDOWN,
+        "torch._C:_is_fwd_grad_enabled",
         "torch.cuda:Stream.wait_event",
         "torch.distributed.distributed_c10d:_get_default_timeout",
         "torch.distributed.pipelining.stage:_PipelineStageBase",
@@ -85,7 +90,7 @@ def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):
         dist.all_reduce(torch.ones(1), group=group, async_op=True).wait()
         after = collective_waits.nccl_operation_counts()
         assert sorted(after[key] - before[key] for key in after) == [0, 2]
-        assert calls == (["begin", "end"] if hasattr(group, "register_pre_hook") else [])
+        assert calls == ["begin", "end"]
     finally:
         dist.destroy_process_group()
 

@@ -76,6 +76,19 @@ def test_evaluation_after_the_training_leaves_its_findings(tmp_path, capsys):
     assert top(tmp_path, capsys)["phase"] == "Succeeded"
 
 
+def test_processes_without_a_group_share_an_attempt_while_one_runs(tmp_path, monkeypatch):
+    following = analysis(tmp_path)
+    for rank in range(3):
+        writer = rank_logs.LogWriter(tmp_path, *rank_logs.join_others(tmp_path, FIRST))
+        writer.append([record(rank, range(1, 31 + rank)), Record(is_last=True)])
+        following.poll(time.monotonic())
+    result = following.finish(0)
+    assert (result["observed_attempt"], result["applied_updates"], len(result["warnings"])) == (1, 93, 1)
+    assert main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 0
+    monkeypatch.setattr(rank_logs, "_is_running", lambda _: False)
+    assert rank_logs.join_others(tmp_path, FIRST) == (1, (0, 1, FIRST))
+
+
 def test_result_of_another_program_is_kept(tmp_path, capsys):
     (tmp_path / "result.json").write_text('{"accuracy": 1}')
     publisher.reset(tmp_path)

@@ -1,6 +1,7 @@
 """The hooks that measure a script never break it."""
 
 import signal
+import subprocess
 
 import pytest
 
@@ -125,3 +126,116 @@ def test_each_iteration_is_one_step_with_a_forward_pass(tmp_path, text):
     (worker,) = result(tmp_path)["workers"]
     assert worker["step"] == 4
     assert worker["phases"]["forward"] > 0
+
+
+GAN = """
+import multiprocessing
+from torch.utils.checkpoint import checkpoint
+
+class Critic(torch.nn.Linear):
+    def forward(self, x):
+        return checkpoint(super().forward, x.requires_grad_(), use_reentrant=REENTRANT)
+
+def train_gan(rank):
+    join(rank, 3)
+    models = [torch.nn.parallel.DistributedDataParallel(kind(2, 2)) for kind in (torch.nn.Linear, Critic)]
+    pairs = [(model, torch.optim.SGD(model.parameters())) for model in reversed(models)]
+    load = lambda _: time.sleep(0.15 * (rank == 2)) or torch.full((1, 2), float(rank))
+    for batch in torch.utils.data.DataLoader(range(30), collate_fn=load):
+        for model, optimizer in pairs:
+            model(batch).sum().backward()
+            optimizer.step()
+    dist.barrier()
+
+for rank in range(3):
+    multiprocessing.get_context("fork").Process(target=train_gan, args=(rank,)).start()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reentrant", [False, pytest.param(True, marks=pytest.mark.sweep)])
+def test_slow_loader_of_a_gan_with_two_ddp_models_is_named(tmp_path, is_reentrant):
+    observe(tmp_path, *script(tmp_path, GAN.replace("REENTRANT", str(is_reentrant))))
+    outcome = result(tmp_path)
+    assert (outcome["version"], outcome["findings"][0]["cause"], outcome["findings"][0]["workers"]) == (30, "data", [2])
+
+
+COMPILED = """
+from torch._dynamo import compiled_autograd, utils
+from torch.distributed._functional_collectives import all_reduce
+join()
+compiler = torch.compile(backend="eager", fullgraph=True)
+
+class Model(torch.nn.Sequential):
+    def forward(self, x, breaks=False):
+        with torch.no_grad():
+            x = all_reduce(x, "sum", dist.group.WORLD) + 1
+            if breaks:
+                torch._dynamo.graph_break()
+            x = self[0](x)
+        return self[0](x)
+
+model, in_place = Model(torch.nn.Linear(2, 2)), Model(torch.nn.Linear(2, 2))
+in_place.compile(backend="aot_eager", fullgraph=True)
+calls = [compiler(model), compiler(model[0]), compiler(lambda x: model(x)), in_place]
+calls.append(torch.compile(lambda x: model(x, breaks=True), backend="eager"))
+whole = torch.compile(lambda x: model(x).sum().backward(), backend="eager")
+optimizer = torch.optim.SGD(model.parameters())
+for step in range(4):
+    for call in calls:
+        call(torch.ones(2)).sum().backward()
+    whole(torch.ones(2))
+    with compiled_autograd._enable(compiler):
+        model[0](torch.ones(2)).sum().backward()
+    optimizer.step()
+    if step == 1:
+        calls.append(torch.compile(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), backend="eager"))
+print(utils.counters["frames"], utils.counters["stats"], utils.counters["graph_break"].total())
+print(torch.fx.symbolic_trace(model[0]).code, model._forward_hooks, model._forward_pre_hooks)
+for strict in (False, True):
+    print(torch.export.export(torch.nn.Sequential(model[0]), (torch.ones(2),), strict=strict).graph)
+"""
+
+
+@pytest.mark.slow
+def test_observing_changes_no_compiled_graph(tmp_path):
+    words = script(tmp_path, COMPILED.replace("join()", "join(name=os.getpid())"))
+    output, errors = observe(tmp_path, *words)
+    assert output == subprocess.check_output(words, cwd=tmp_path, text=True)
+    assert "stopped measuring" not in errors
+    assert result(tmp_path)["version"] == 4
+
+
+WAITS = """
+import types
+from torch.distributed._functional_collectives import all_reduce
+from paceline.telemetry.worker.machine_state import MachineState
+from paceline.telemetry.worker.script_hooks import ScriptHooks
+from paceline.telemetry.worker.telemetry import WorkerTelemetry
+from paceline.telemetry.worker.wait_time import Waiting
+join()
+telemetry, steps = WorkerTelemetry.on(MachineState(""), (), False), []
+ScriptHooks(telemetry, types.SimpleNamespace(
+    started=lambda _, observer: Waiting(observer),
+    step_begins=lambda *_: None,
+    step_ended=lambda: steps.append(telemetry.clock.end_step()),
+))
+def plain(step):
+    dist.all_reduce(torch.ones(1))
+def functional(step):
+    all_reduce(torch.ones(1), "sum", dist.group.WORLD).wait()
+def unseen(step):
+    dist.all_reduce(torch.ones(1), async_op=True).get_future().wait()
+for function in (plain, functional, unseen):
+    train(5, function)
+    names = [[site.function for site in stack if site.file == "train.py"][-1] for stack in steps[-1].waits]
+    assert names == [function.__name__] * (function is not unseen), names
+    assert telemetry.machine.has_untimed_waits == (function is unseen)
+    assert steps[-1].phases().keys() >= {"data", "forward", "backward", "apply"}
+assert len(steps) == 15
+"""
+
+
+@pytest.mark.slow
+def test_waits_have_their_stacks_or_are_a_blind_spot(tmp_path):
+    subprocess.run(script(tmp_path, WAITS), cwd=tmp_path, check=True)

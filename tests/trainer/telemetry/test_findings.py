@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from benchmarks.slowed_scripts import script
-from paceline._torch import compat, loader_hook
 from paceline.backends.parameter_server.client.exchange import Exchange
 from paceline.cli import follow
 from paceline.client import TrainingInfo
@@ -24,7 +23,6 @@ from paceline.telemetry.worker.phase_clock import Step
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.step_load import elements_in, samples_in
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
-from paceline.telemetry.worker.timed_loaders import TimedLoaders
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.launch import Role
 from tests.support.inprocess import launch
@@ -178,13 +176,10 @@ def test_slow_worker_costs_everybody_where_local_steps_wait_for_all():
     assert (finding["workers"], finding["cost"]) == ([2], pytest.approx(2 / 3))
 
 
-def test_unmodified_scripts_evaluation_is_not_time_in_the_loader(monkeypatch):
-    iterator = compat.find(loader_hook.LOADER_ITERATOR)
-    monkeypatch.setattr(iterator, "__next__", iterator.__next__)  # This undoes the hook afterwards.
+def test_unmodified_scripts_evaluation_is_not_time_in_the_loader():
     telemetry = WorkerTelemetry.of(launch(Role.WORKER))
     model = torch.nn.Linear(1, 1)
     Observer(model, torch.device("cpu"), telemetry.clock, telemetry.injected_delay)
-    TimedLoaders(telemetry)
     loader = torch.utils.data.DataLoader(torch.ones(5, 1))
     for batch in loader:
         with torch.no_grad():

@@ -28,3 +28,13 @@ def test_only_the_scripts_hooks_are_counted():
     model(torch.ones(2))
     assert observer.clock.phase == "forward"
     assert (len(model._forward_pre_hooks), len(model._forward_hooks)) == (0, 1)
+
+
+def test_hooks_can_be_set_aside_and_put_back():
+    model = torch.nn.Linear(2, 2)
+    observer = observed(model)
+    kept = model._forward_hooks.copy()
+    model._forward_hooks.clear()
+    model._forward_hooks.update(kept)
+    model(torch.ones(2)).sum().backward()
+    assert observer.clock.phase == "backward"

@@ -18,6 +18,7 @@ from paceline.telemetry.worker.loader_samples import LoaderSamples
 from paceline.telemetry.worker.phase_clock import PhaseClock, Step
 from paceline.telemetry.worker.sample_totals import SampleTotals
 from paceline.telemetry.worker.stack_sampler import Sample, StackSampler
+from paceline.telemetry.worker.timed_loaders import TimedLoaders
 from paceline_core.diagnosis.findings import Location
 from paceline_core.diagnosis.samples import MAX_DEPTH, Activity, Line, Part, Samples
 from tests.support.runs import eventually
@@ -184,10 +185,11 @@ class Blocked(torch.utils.data.Dataset):
 def test_loaders_process_answers_with_its_stack(tmp_path):
     loaders = LoaderSamples()
     loaders.watch()
+    timed = TimedLoaders(PhaseClock(), loaders)
     batches = iter(torch.utils.data.DataLoader(Blocked(tmp_path / "go"), num_workers=1, multiprocessing_context="fork"))
     eventually(lambda: any(site.function == "Blocked.__getitem__" for site in loaders.stack()))
     (tmp_path / "go").touch()
-    assert (len(list(batches)), loaders.processes, loaders.is_persistent) == (1, 1, False)
+    assert (len(list(batches)), timed.training.processes, timed.training.is_persistent) == (1, 1, False)
 
 
 def test_reported_names_become_short_printable_text():

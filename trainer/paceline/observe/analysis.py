@@ -76,13 +76,18 @@ class Analysis:
 
     def _follow_restart(self, now: float) -> None:
         for number in rank_logs.attempts(self._folder)[-NEWEST_ATTEMPTS:]:
-            if self._attempt is not None and number <= self._attempt.number:
+            if self._attempt is not None and number < self._attempt.number + (not self._attempt.may_grow):
                 continue
             logs, _ = rank_logs.list_logs(self._folder / rank_logs.ATTEMPTS / str(number))
-            own = next((name for name in logs if name.observer == self._settings.observer), None)
+            own = max((name for name in logs if name.observer == self._settings.observer), default=None)
             if own is None:
                 continue
-            if self._attempt is not None:
+            if self._attempt is not None and number == self._attempt.number:
+                if own.world_size <= self._attempt.world_size:
+                    continue
+                self._attempt.discard()  # Another process has joined, so the logs are read again.
+                self.metrics.registry.unregister(self._attempt.metrics)
+            elif self._attempt is not None:
                 self._attempt.read(now, is_ending=True)
                 self._trained = self._attempt if self._attempt.has_steps else self._trained
                 if self._attempt.finish("Restarted", None):

@@ -1,6 +1,7 @@
 """One observer's work on one attempt. Each exports its own ranks' metrics, and that of the lowest rank analyzes all."""
 
 import shlex
+import shutil
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -12,7 +13,7 @@ import msgspec
 from paceline.control.stalls import stacks
 from paceline.observe import rank_logs
 from paceline.observe.job_statistics import JobStatistics
-from paceline.observe.publisher import FORMAT, Publisher
+from paceline.observe.publisher import FORMAT, Publisher, reset
 from paceline.observe.rank_logs import LogName, LogReader, Record
 from paceline.observe.settings import Settings
 from paceline.reports import code_profile
@@ -47,7 +48,10 @@ class Attempt:
         self._settings = settings
         self._folder = Path(settings.folder, rank_logs.ATTEMPTS, str(number))
         self._started = started
-        self._launch = Launch(Role.COORDINATOR, 0, settings.name, "", spec_of(world_size), (), started=started)
+        self.world_size = world_size
+        self.may_grow = rank_logs.claim(self._folder, 0, settings.observer).is_symlink()  # It has no process group.
+        spec = spec_of(world_size, is_independent=self.may_grow and world_size > 1)
+        self._launch = Launch(Role.COORDINATOR, 0, settings.name, "", spec, (), started=started)
         self.metrics = metrics.of_worker(settings.name, 0, metric_series.level(self._launch.spec))
         self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
         self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
@@ -71,6 +75,8 @@ class Attempt:
             return False  # This spares the shared file system.
         oldest, others = rank_logs.list_logs(self._folder)
         logs = self._choose(oldest)
+        if max(logs, default=0) >= self.world_size:  # A process has just joined, and a larger Attempt takes over.
+            return True
         leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
         if self._waits_until is not None:
             if len(logs) < self._launch.world_size and now < self._waits_until and not is_ending:
@@ -140,8 +146,17 @@ class Attempt:
         self._publisher.close()
         return result
 
+    def discard(self) -> None:
+        """Remove what this analysis has written."""
+        if self.job is not None:
+            self._publisher.close()
+            reset(Path(self._settings.folder))
+            shutil.rmtree(self._folder / (ANALYSIS + self._settings.observer), ignore_errors=True)
+
     def _choose(self, logs: Mapping[LogName, int]) -> dict[int, LogName]:
         """Return one log for each rank. This observer's own come before those of another job in the same folder."""
+        if self.may_grow:
+            return {name.rank: name for name in logs if name.observer == self._settings.observer}
         ordered = sorted(logs, key=lambda name: (name.observer == self._settings.observer, name))
         return {name.rank: name for name in ordered if name.world_size == self._launch.world_size}
 
@@ -153,7 +168,8 @@ class Attempt:
         self.job = JobStatistics(self._launch, settings.stall_seconds)
         self.metrics.registry.register(self.job.metrics)
         self._publisher = Publisher(Path(settings.folder), self._folder / (ANALYSIS + settings.observer), self._warn)
-        say(f"observing attempt {self.number}; to watch it: paceline top {shlex.quote(settings.folder)}")
+        size = "" if self._launch.spec.ring else f" with {self.world_size} processes"
+        say(f"observing attempt {self.number}{size}; to watch it: paceline top {shlex.quote(settings.folder)}")
 
     def _read(self, reader: LogReader, oldest: int, now: float) -> None:
         rank = reader.name.rank

@@ -73,6 +73,8 @@ class JobStatistics:
             self.measured.diagnosis.add_samples(rank, record.samples.samples())
         facts = None if record.worker is None else replace(record.worker.facts(), is_observed=True)
         self.measured.report(rank, record.steps, {}, facts)
+        for _ in () if self._launch.spec.ring else record.steps:  # Each step of an independent process is an update.
+            self.measured.applied(self.measured.version + 1, {rank: 0}, None)
 
     def find_stall(self, now: float) -> None:
         """Update `stall`. A silent rank is a suspect only while no rank makes progress."""
@@ -91,6 +93,8 @@ class JobStatistics:
         """Return sentences about the ranks that the statistics lack."""
         notices = []
         size = self._launch.world_size
+        if not self._launch.spec.ring:
+            notices.append(f"{size} processes trained without a process group, and are shown as asynchronous workers")
         if self._missing:
             missing = stacks.names(sorted(self._missing))
             notices.append(MISSING.format(missing=missing, present=size - len(self._missing), size=size))

@@ -67,7 +67,7 @@ class ObservedRank:
         rank, world_size = (dist.get_rank(), dist.get_world_size()) if in_group else (0, 1)
         if world_size > 1:
             os.environ.pop(VARIABLE, None)  # Its children, such as loaders, are not ranks.
-        if model.wrapper is None or dist.get_world_size(model.wrapper.process_group) != world_size:
+        if world_size == 1 or model.wrapper is None or dist.get_world_size(model.wrapper.process_group) != world_size:
             observer.inputs.stop()  # Workers that hold different parts of a model may share their batches.
         telemetry = replace(self._telemetry, sample_limit=samples.limit_for(world_size))
         self._observer = observer
@@ -106,7 +106,10 @@ class ObservedRank:
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
             self._listing.join()
-            writer = LogWriter(self._folder, self._previous_attempt, name)
+            previous = self._previous_attempt
+            if name.world_size == 1:
+                previous, name = rank_logs.join_others(self._folder, name.observer)
+            writer = LogWriter(self._folder, previous, name)
             watch = IdleWatch(self._observer.clock, min(IDLE_SECONDS, self._settings.stall_seconds / 2))
             with devices.beside_captures():
                 while not self._is_ending.wait(self._reporter.period):

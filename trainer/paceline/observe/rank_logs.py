@@ -2,11 +2,15 @@
 
 Ranks agree on the attempt's number without a message or a clock. Each reads the highest number before its rendezvous,
 and creates the next one only after it, when all others have read too.
+
+Processes without a process group share an attempt if they train at the same time. Each takes the next rank R with a
+link `.process-R.OBSERVER` to its process ID, and names its log as the last of R + 1.
 """
 
 import os
 import re
 from collections.abc import Iterable
+from itertools import count, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -72,6 +76,40 @@ def list_logs(attempt: Path) -> tuple[dict[LogName, int], list[str]]:
         else:
             others.append(file)
     return logs, others
+
+
+def claim(attempt: Path, rank: int, observer: str) -> Path:
+    """Return the link with which a process without a group takes a rank."""
+    return attempt / f".process-{rank}.{observer}"
+
+
+def join_others(folder: Path, observer: str) -> tuple[int, LogName]:
+    """Return the previous attempt and the log's name for a process without a group. Raises OSError."""
+    (folder / ATTEMPTS).mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
+    number = max(attempts(folder), default=1)
+    while True:
+        attempt = folder / ATTEMPTS / str(number)
+        attempt.mkdir(private_writing.FOLDER, exist_ok=True)
+        is_new = not os.listdir(attempt)
+        links = list(takewhile(Path.is_symlink, (claim(attempt, rank, observer) for rank in count())))
+        if not (is_new or any(map(_is_running, links))):
+            number += 1
+            continue
+        try:
+            claim(attempt, len(links), observer).symlink_to(str(os.getpid()))
+        except FileExistsError:
+            continue
+        except OSError:  # The file system has no links.
+            return number - 1, LogName(0, 1, observer)
+        return number - 1, LogName(len(links), len(links) + 1, observer)
+
+
+def _is_running(link: Path) -> bool:
+    try:
+        os.getpgid(int(os.readlink(link)))
+    except (OSError, ValueError, OverflowError):
+        return False
+    return True
 
 
 class LogWriter:

@@ -4,11 +4,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from paceline.manifest.scripts import Script
+from paceline.manifest.scripts import DEFAULT_STRATEGY, Script
 from paceline.reports.status_answer import Answer, Count, Message
 from paceline_core import validation
 from paceline_core.bounds import MAX_NAMES
 from paceline_core.spec import TrainingSpec
+from paceline_core.strategies.asynchronous import ASYNCHRONOUS
 
 
 class Observed(Answer):
@@ -20,6 +21,7 @@ class Observed(Answer):
     stacks: tuple[tuple[list[Count], Any], ...] = ()  # Groups of idle ranks, each with its stacks.
 
 
-def spec_of(world_size: int) -> TrainingSpec:
+def spec_of(world_size: int, is_independent: bool = False) -> TrainingSpec:
     """Return the spec with which `paceline run` would start an observed job. Raises SpecError."""
-    return validation.training(Script("train.py", workers=world_size).manifest()).spec
+    strategy = ASYNCHRONOUS.name if is_independent else DEFAULT_STRATEGY
+    return validation.training(Script("train.py", workers=world_size, strategy=strategy).manifest()).spec
