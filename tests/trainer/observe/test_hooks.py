@@ -224,15 +224,17 @@ def plain(step):
     dist.all_reduce(torch.ones(1))
 def functional(step):
     all_reduce(torch.ones(1), "sum", dist.group.WORLD).wait()
-def unseen(step):
-    dist.all_reduce(torch.ones(1), async_op=True).get_future().wait()
-for function in (plain, functional, unseen):
+for function in (plain, functional):
     train(5, function)
     names = [[site.function for site in stack if site.file == "train.py"][-1] for stack in steps[-1].waits]
-    assert names == [function.__name__] * (function is not unseen), names
-    assert telemetry.machine.has_untimed_waits == (function is unseen)
+    assert names == [function.__name__], names
+    assert not telemetry.machine.has_untimed_waits
     assert steps[-1].phases().keys() >= {"data", "forward", "backward", "apply"}
-assert len(steps) == 15
+optimizer = torch.optim.SGD([torch.ones(1)])
+for _ in range(5):
+    dist.all_reduce(torch.ones(1), async_op=True).get_future().wait()
+    optimizer.step()
+assert (len(steps), telemetry.machine.has_untimed_waits) == (15, True)
 """
 
 
