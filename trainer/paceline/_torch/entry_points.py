@@ -68,26 +68,29 @@ def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callab
     is_finalizing = sys.is_finalizing
 
     def enter(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
-        # A loader may be shut down after Python has cleared this module.
-        if is_dynamo_compiling is None or is_dynamo_compiling() or slot.is_muted or is_finalizing():
-            return None
-        return None if slot.begin is None or is_compiling() else slot.begin(arguments, keywords)
+        return None if is_finalizing() or slot.begin is None or is_compiling() else slot.begin(arguments, keywords)
 
     def leave(end: End, result: Any) -> None:
         end(result)
 
     @wraps(original)
     def call(*arguments: Any, **keywords: Any) -> Any:
-        end = enter(arguments, keywords)
-        if end is None:
+        # A loader may be shut down after Python has cleared this module.
+        if is_dynamo_compiling is None or is_dynamo_compiling():
             return original(*arguments, **keywords)
-        result = None
         try:
-            slot.is_muted = not nested
-            result = original(*arguments, **keywords)
-        finally:
-            slot.is_muted = False
-            leave(end, result)
+            if slot.is_muted or (end := enter(arguments, keywords)) is None:
+                return original(*arguments, **keywords)
+            result = None
+            try:
+                slot.is_muted = not nested
+                result = original(*arguments, **keywords)
+            finally:
+                slot.is_muted = False
+                leave(end, result)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # As it is without this frame.
+            raise
         return result
 
     skip_frames(enter)

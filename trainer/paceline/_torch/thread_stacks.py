@@ -22,7 +22,8 @@ def of_all_threads() -> dict[int, list[Frame]]:
 def _frames(frame: FrameType | None) -> list[Frame]:
     frames = []
     while frame is not None:
-        frames.append((frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
+        if not frame.f_code.co_filename.endswith("paceline/_torch/entry_points.py"):
+            frames.append((frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
         frame = frame.f_back
     return frames
 
