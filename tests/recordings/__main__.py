@@ -1,4 +1,4 @@
-"""Record the scripts again, on a quiet machine: `python -m tests.recordings`."""
+"""Record the scripts again, on a quiet machine: `python -m tests.recordings [NAME ...]`."""
 
 import gzip
 import json
@@ -12,7 +12,8 @@ FOLDER = Path(__file__).parent
 RANKS = {"teacher": 1, "validation": 1, "gan": 4, "metrics": 2}
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
 
-for name, ranks in RANKS.items():
+for name in sys.argv[1:] or RANKS:
+    ranks = RANKS[name]
     with tempfile.TemporaryDirectory() as run:
         launcher = [*TORCHRUN, f"--nproc-per-node={ranks}"] if ranks > 1 else []
         observe = [sys.executable, "-m", "paceline.cli", "observe", f"--run-dir={run}", "--"]

@@ -26,7 +26,7 @@ def analyzed(name):
     ("name", "largest", "findings"),
     [
         ("teacher", ("model without gradients", "host", "predict"), []),
-        ("validation", ("model without gradients", "host", "predict"), [("between_steps", (), "Evaluate")]),
+        ("validation", ("evaluation", "host", "predict"), [("between_steps", (), "Evaluate")]),
         ("gan", ("forward", "host", "update"), [("data", (2,), "Set")]),
         ("metrics", ("the script's collectives", "peers", "torch.all_reduce"), [("communication", (), "")]),
     ],

@@ -36,6 +36,8 @@ NAMES = {
     Phase.WAIT: "waiting for peers",
 }
 WAITS = {Activity.COLLECTIVE: "the script's collectives", Activity.SHARDS: "collectives of shards"}
+KINDS = WAITS | {Activity.EVALUATING: "evaluation"}
+WITH_ONE_FUNCTION = (NAMES[Phase.DATA], KINDS[Activity.EVALUATING])
 
 
 class Resource(StrEnum):
@@ -81,8 +83,8 @@ def of(workers: Sequence[Samples], facts: Sequence[WorkerFacts]) -> Account | No
     is_on_device = any(each.is_on_device for each in workers)
     groups = defaultdict[tuple[str, bool, Resource], dict[Stack, float]](dict)
     for stack, seconds in stacks.items():
-        is_own = bool(stack.frames) and stack.phase in (Phase.BETWEEN, Phase.FORWARD)
-        name = SCRIPT if is_own else WAITS.get(stack.activity, NAMES[stack.phase])
+        is_own = bool(stack.frames) and stack.phase in (Phase.BETWEEN, Phase.FORWARD) and stack.activity not in KINDS
+        name = SCRIPT if is_own else KINDS.get(stack.activity, NAMES[stack.phase])
         resource = RESOURCES.get(stack.phase, Resource.DEVICE if stack.is_device_busy else Resource.HOST)
         groups[name, stack.has_gradients or not is_own, resource][stack] = seconds / step
     shares = samples.summed(*(each for key, group in groups.items() for each in _entries(*key, group)))
@@ -114,7 +116,7 @@ def _entries(
     """Divide a phase among the deepest functions that hold much of the time."""
     total = sum(shares.values())
     if name != SCRIPT and name not in WAITS.values():
-        yield {(name, str(resource), *(main_function(shares) if name == NAMES[Phase.DATA] else ("", ""))): total}
+        yield {(name, str(resource), *(main_function(shares) if name in WITH_ONE_FUNCTION else ("", ""))): total}
         return
     paths = {stack: _path(stack.frames) for stack in shares}
     inclusive = _inclusive([(paths[stack], share) for stack, share in shares.items()])
@@ -134,9 +136,10 @@ def _entries(
 
 def _path(frames: Frames) -> Frames:
     """Return the frames that may be named: those above the model, and a user's own call of a basic function."""
-    frames = frames[: frames.index(MODEL)] if MODEL in frames else frames
+    is_in_model = MODEL in frames
+    frames = frames[: frames.index(MODEL)] if is_in_model else frames
     named = [index for index, frame in enumerate(frames) if not _is_basic(frame)]
-    if named and USERS_FRAME.fullmatch(frames[named[-1]]):
+    if named and not is_in_model and USERS_FRAME.fullmatch(frames[named[-1]]):
         named.append(named[-1] + 1)
     return tuple(frames[index] for index in named if index < len(frames))
 

@@ -93,13 +93,13 @@ class Slowdowns:
         if min(typical, sum(now.values())) <= SLOWER * sum(before.values()):
             self._learn(block)
             return {}
-        cause = max(PARTS, key=lambda part: now[part] - before[part])
+        cause = max(PARTS, key=lambda part: statistics.median(each.parts[part] for each in block) - before[part])
         if self.current is not None and self.current.cause is cause:
             start = self.current.step
         else:
             halfway = (before[cause] + now[cause]) / 2
             start = next((sample.step for sample in block if sample.parts[cause] >= halfway), number)
-        added = {part: max(0.0, now[part] - before[part]) * len(block) for part in PARTS}
+        added = dict.fromkeys(PARTS, 0.0) | {cause: max(0.0, now[cause] - before[cause]) * len(block)}
         is_steady = self._grows_steadily(cause)
         if is_steady:  # The earlier blocks had grown too.
             start = self._history[0].step

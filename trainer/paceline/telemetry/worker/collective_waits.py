@@ -41,6 +41,8 @@ class CollectiveWaits:
             self._stream = devices.module(device).current_stream(device)
             collective_waits.observe_streams(devices.module(device).Stream, self._begin_on, self._end_on)
             collective_waits.observe_synchronous(self._begin_on, self._end_on)
+        else:  # Issuing a collective may hand the CPU to the thread that runs it.
+            collective_waits.observe_synchronous(self.begin, self.end)
 
     def step_ended(self) -> None:
         """Check whether any process group was used since the first step, and follow the script's stream."""
