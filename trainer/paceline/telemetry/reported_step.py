@@ -92,9 +92,18 @@ class ReportedWorker(Message, frozen=True):
         limits = tuple(printable(limit, REASON_LENGTH) for limit in self.gpu_limits)
         node = printable(self.node, NODE_LENGTH) or None
         running, waiting = (min(1.0, max(0.0, share)) for share in self.cpu[3:])
-        more = CpuUse(*self.cpu[:3], running, waiting), ScriptSetup(*self.script), self.slowest_server
-        texts = printable(self.blind_spot, REASON_LENGTH), tuple(printable(note, REASON_LENGTH) for note in self.notes)
-        advice = self.free_cpus, self.spawns_loaders, *texts
         return WorkerFacts(
-            node, self.stage, self.throttled, self.gpu_clock, limits, self.repeats_batches, *more, *advice
+            node,
+            self.stage,
+            self.throttled,
+            self.gpu_clock,
+            limits,
+            self.repeats_batches,
+            CpuUse(*self.cpu[:3], running, waiting),
+            ScriptSetup(*self.script),
+            self.slowest_server,
+            self.free_cpus,
+            self.spawns_loaders,
+            printable(self.blind_spot, REASON_LENGTH),
+            tuple(printable(note, REASON_LENGTH) for note in self.notes),
         )

@@ -6,10 +6,9 @@ from pydantic import Field
 
 from paceline.manifest.scripts import DEFAULT_STRATEGY, Script
 from paceline.reports.status_answer import Answer, Clean, Count, Message
-from paceline_core import validation
+from paceline_core import modes, validation
 from paceline_core.bounds import MAX_NAMES
 from paceline_core.spec import TrainingSpec
-from paceline_core.strategies.asynchronous import ASYNCHRONOUS
 
 
 class Observed(Answer):
@@ -24,5 +23,6 @@ class Observed(Answer):
 
 def spec_of(world_size: int, is_independent: bool = False) -> TrainingSpec:
     """Return the spec with which `paceline run` would start an observed job. Raises SpecError."""
-    strategy = ASYNCHRONOUS.name if is_independent else DEFAULT_STRATEGY
+    independent = modes.names(lambda mode: not (mode.knobs.waits_for_all or mode.knobs.waits_for_some))
+    strategy = independent[0] if is_independent else DEFAULT_STRATEGY
     return validation.training(Script("train.py", workers=world_size, strategy=strategy).manifest()).spec

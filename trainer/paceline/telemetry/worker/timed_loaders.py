@@ -57,7 +57,7 @@ class TimedLoaders:
 
     @fail_safe("data loading")
     def _start(self, arguments: tuple[Any, ...], _: Any) -> End | None:
-        if not (self._clock.is_training_thread() and getattr(arguments[0], "num_workers", 0)):
+        if not (self._clock.is_training_thread() and getattr(arguments[0], "num_workers", 0) > 0):
             return None
         return self._begin(LoaderState.REFILLING, torch.is_grad_enabled())  # Unless it creates an iterator.
 
