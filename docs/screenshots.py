@@ -75,7 +75,7 @@ def capture_live_page(browser: Browser, address: str) -> None:
     headline = " ".join(page.locator(".headline").inner_text().split())
     if "worker-2 makes the others wait" not in headline:
         raise SystemExit(f"the live page says {headline!r} instead of naming worker-2: try again on an idle machine")
-    capture_top(page, 2, "live-page.png")
+    capture_top(page, 3, "live-page.png")
 
 
 def capture_top(page: Page, sections: int, name: str) -> None:
@@ -97,7 +97,7 @@ def main() -> None:
         run = Path(folder, "synchronous")
         with training("digits", run) as address:
             capture_live_page(browser, address)
-        capture_top(open_page(browser, (run / "report.html").as_uri()), 4, "report-synchronous.png")
+        capture_top(open_page(browser, (run / "report.html").as_uri()), 5, "report-synchronous.png")
 
 
 if __name__ == "__main__":

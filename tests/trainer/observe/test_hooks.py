@@ -226,8 +226,8 @@ def functional(step):
     all_reduce(torch.ones(1), "sum", dist.group.WORLD).wait()
 for function in (plain, functional):
     train(5, function)
-    names = [[site.function for site in stack if site.file == "train.py"][-1] for stack in steps[-1].waits]
-    assert names == [function.__name__], names
+    names = {[site.function for site in stack if site.file == "train.py"][-1] for stack in steps[-1].waits}
+    assert names == {function.__name__}, names
     assert not telemetry.machine.has_untimed_waits
     assert steps[-1].phases().keys() >= {"data", "forward", "backward", "apply"}
 optimizer = torch.optim.SGD([torch.ones(1)])

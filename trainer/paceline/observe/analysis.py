@@ -88,7 +88,9 @@ class Analysis:
                 self._attempt.discard()  # Another process has joined, so the logs are read again.
                 self.metrics.registry.unregister(self._attempt.metrics)
             elif self._attempt is not None:
-                self._attempt.read(now, is_ending=True)
+                deadline = time.monotonic() + END_SECONDS
+                while self._attempt.read(now, is_ending=True) and time.monotonic() < deadline:
+                    pass
                 self._trained = self._attempt if self._attempt.has_steps else self._trained
                 if self._attempt.finish("Restarted", None):
                     publisher.reset(self._folder)

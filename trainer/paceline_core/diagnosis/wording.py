@@ -62,6 +62,7 @@ def finding(loss: Loss, period: Period) -> Finding:
     evidence, kind = (
         _of_workers(loss, losses, own, facts) if loss.gaps else (_of_nobody(loss, per_step, own), loss.kind)
     )
+    evidence = evidence if len(facts) > 1 else evidence.replace("holds up all workers for", "takes")
     seen = Seen(replace(loss, kind=kind), min(1.0, per_step / step), step, line, own)
     advice, gain = remedies.advice(seen)
     if loss.cause is Cause.DATA and not advice:
