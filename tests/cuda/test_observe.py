@@ -1,5 +1,6 @@
 """`paceline observe` changes neither the weights nor the exit code of a job on CUDA, under any launcher."""
 
+import json
 import sys
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from paceline.observe.rank_logs import DECODER
 from paceline.telemetry.worker.telemetry import FLOAT32, UNPINNED
 from tests.cuda.jobs import OBSERVE, assert_same_weights, free_port, python, start, torchrun
+from tests.cuda.test_mock import MOCK_ONLY
 
 # The observer starts new interpreters, which matters here: a forked process skips the C++ destructors at its exit.
 
@@ -77,3 +79,31 @@ def test_float32_and_unpinned_batches_are_noted(tmp_path, is_tuned):
     records = DECODER.decode_lines(next(tmp_path.rglob("rank-*.jsonl")).read_bytes())
     expected = (FLOAT32, UNPINNED) if "has TF32: True" in job.output else (UNPINNED,)
     assert [record.worker.notes for record in records if record.worker][-1] == (() if is_tuned else expected)
+
+
+# The GPU needs 0.2 s for a step's products. With `item`, the host sleeps only after them.
+OVERLAP = """
+import sys, time, torch
+model = torch.nn.Linear(4, 4).cuda()
+optimizer = torch.optim.SGD(model.parameters())
+x = torch.ones(4, 4, device="cuda")
+for _ in range(22):
+    loss = model(x).sum()
+    loss.backward()
+    optimizer.step()
+    if sys.argv[1] == "True":
+        loss.item()
+    time.sleep(0.1)
+torch.cuda.synchronize()
+"""
+
+
+@MOCK_ONLY
+@pytest.mark.parametrize("waits", [True, pytest.param(False, marks=pytest.mark.sweep)])
+def test_host_work_costs_only_while_the_gpu_is_idle(tmp_path, waits):
+    command = [*OBSERVE, sys.executable, "-c", OVERLAP, str(waits)]
+    job = start(tmp_path, command, gpus=1, CUDA_MOCK_SLOW_GPU="0", CUDA_MOCK_SLOW_US="100000")
+    assert "the GPU waits for the host for" in job.output
+    result = json.loads(next(tmp_path.rglob("result.json")).read_text())
+    assert "device" in [entry["resource"] for entry in result["account"]["entries"]]
+    assert any("time.sleep" in finding["evidence"] for finding in result["findings"]) is waits, job.output
