@@ -171,6 +171,14 @@ def test_model_without_gradients_belongs_to_the_line_that_calls_it():
     assert (reading.activity, reading.location.function) == ("operator", "validate")
 
 
+def test_evaluation_does_not_excuse_a_python_loop_inside_the_model():
+    stack = stack_in("sum", validate)
+    totals = SampleTotals(100)
+    samples = [Sample(1.5, 1.5, 1, stack, "forward", ran_python=n < 3, has_gradients=n > 0) for n in range(10)]
+    totals.add(STEP, Work(2), samples, (), {})
+    assert [line.activity for line in totals.take().lines] == ["operator", "python_loop"]
+
+
 def test_torch_has_the_functions_by_which_stacks_are_recognized():
     assert [name for name in known_frames.ALL if compat.find(name) is None] == []
 

@@ -22,6 +22,7 @@ PYTHON_LOOP = 0.25
 OPERATOR_LOOP = 0.12  # The same for a loop that calls operators itself. Even a tiny one mostly runs without the GIL.
 PHASES = {"data": Phase.DATA, "backward": Phase.BACKWARD, "apply": Phase.UPDATE, "checkpoint": Phase.BETWEEN}
 LOADER_STATES = {LoaderState.STARTING: Activity.STARTING_LOADER, LoaderState.REFILLING: Activity.IDLE_LOADER}
+LOADING = (Activity.FETCHING, Activity.AWAITING_LOADER, Activity.IDLE_LOADER)
 # An evaluation's time has these causes of its own.
 NOT_EVALUATION = (Activity.STARTING_LOADER, Activity.COMPILING, Activity.WRITING, Activity.PACELINE)
 
@@ -85,7 +86,9 @@ class SampleTotals:
         activity = reading.wait or reading.activity
         if activity is Activity.AWAITING_LOADER:
             activity = LOADER_STATES.get(sample.loader, activity)
-        if phase is Phase.BETWEEN and sample.is_evaluating and activity not in NOT_EVALUATION:
+        # A script may leave an evaluation's loader before its end.
+        is_evaluating = sample.is_evaluating and (not sample.has_gradients or activity in LOADING)
+        if phase is Phase.BETWEEN and is_evaluating and activity not in NOT_EVALUATION:
             return Activity.EVALUATING
         if activity in (*COMPUTING, Activity.SCRIPT) and self._is_python_loop(reading):
             return Activity.PYTHON_LOOP
@@ -104,13 +107,12 @@ class SampleTotals:
 
     def _is_python_loop(self, reading: Reading) -> bool:
         """Tell tiny operators from large ones, during which the interpreter is idle."""
-        # On a device, the host only launches operators, so a loop over layers keeps the interpreter busy too.
-        if not reading.is_users or (self._is_on_device and reading.calls_module):
+        if not reading.is_users or reading.calls_module:
             return False
-        if not reading.calls_module and self._python_share(reading.location) >= PYTHON_LINE:
+        if self._python_share(reading.location) >= PYTHON_LINE:
             return True
         inner = [loop for loop in reading.loops[-1:] if loop not in self._training_loops]
-        least = OPERATOR_LOOP if reading.is_loop_body and not reading.calls_module else PYTHON_LOOP
+        least = OPERATOR_LOOP if reading.is_loop_body else PYTHON_LOOP
         return any(self._python_share(loop) >= least for loop in inner)
 
     def _python_share(self, key: object) -> float:

@@ -131,11 +131,12 @@ class ScriptHooks:
     @fail_safe("steps")
     def _before_step(self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         # Lightning calls the model only within the closure, so it cannot be found before the first step has ended.
-        self._starts_late = not self._has_started and any(map(callable, (*arguments[1:], *keywords.values())))
+        has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
+        self._starts_late = has_closure and not self._has_started
         if not self._starts_late:
-            self._begin_step(optimizer)
+            self._begin_step(optimizer, has_closure)
 
-    def _begin_step(self, optimizer: Optimizer) -> None:
+    def _begin_step(self, optimizer: Optimizer, has_closure: bool = False) -> None:
         if not self._is_measured():
             return
         if not self._has_started:
@@ -146,7 +147,7 @@ class ScriptHooks:
             self.start(TrainedModel(self._first_module(), parameters))
         if self._passes is None:
             return
-        has_new_gradients = self._clock.last_gradient is not None
+        has_new_gradients = has_closure or self._clock.last_gradient is not None
         self._counts = self._calls.ends_step(optimizer, has_new_gradients, collective_waits.operation_count())
         if self._counts and not autograd.is_in_backward():
             self._clock.follow_thread()

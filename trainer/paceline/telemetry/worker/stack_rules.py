@@ -49,7 +49,7 @@ class Reading(NamedTuple):
     frames: Frames = ()
     wait: Activity | None = None  # The kind of collective that it is in.
     loops: tuple[Loop, ...] = ()  # The user's loops that it is in, outermost first.
-    is_work: bool = False  # Its loops train, or run a model without gradients.
+    is_work: bool = False  # Its loops train, or call modules.
     is_users: bool = False  # The user's line is what runs the operators, and not a library or torch's update.
     calls_module: bool = False  # The user's line calls an nn.Module.
     is_loop_body: bool = False  # The innermost loop is in the function of that line.
@@ -71,17 +71,19 @@ def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
     activity = _activity(stack, is_in_model=model is not None)
     is_inference = model is not None and not has_gradients
     # The line that runs a model without gradients is responsible, and not the model's.
-    own, below = _split(stack[: model or None] if is_inference and activity in COMPUTING else stack)
+    responsible = stack[: model or None] if is_inference else stack
+    own, below = _split(responsible if activity in COMPUTING else stack)
+    calls = (_label(site) for site in below if own.owner is Owner.USER and not _is_plumbing(site))
     calls_module = _model_start(below) is not None
     is_foreign = any(site.owner is Owner.LIBRARY for site in below) or (_has(below, UPDATE) and not calls_module)
     return Reading(
         activity,
         Location(own.file, own.line, own.function),
-        next((_label(site) for site in below if not _is_plumbing(site)), "" if below else own.callee),
+        next(calls, "" if below else own.callee),
         _frames(stack, model),
         wait_in(stack) if _has(_split(stack)[1], COLLECTIVES) else None,
-        loops=tuple(loop for site in stack for loop in site.loops),
-        is_work=is_inference or _has(below, TRAINING),
+        loops=tuple(loop for site in responsible for loop in site.loops),
+        is_work=is_inference or calls_module or _has(below, TRAINING),
         is_users=own.owner is Owner.USER and not (is_foreign or is_inference),
         calls_module=calls_module,
         is_loop_body=bool(own.loops),
