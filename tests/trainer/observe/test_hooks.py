@@ -112,10 +112,10 @@ for _ in range(4):
 """
 CLOSURE_AFTER_A_DISCARDED_MODEL = """
 torch.nn.Linear(2, 2)(torch.ones(2))
-model = torch.nn.Linear(2, 2)
-optimizer = torch.optim.SGD(model.parameters())
-for _ in range(4):
-    optimizer.step(closure=lambda: model(torch.ones(2)).sum().backward())
+for model in [torch.nn.Linear(2, 2) for _ in range(2)]:
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(2):
+        optimizer.step(closure=lambda: model(torch.ones(2)).sum().backward())
 """
 
 
