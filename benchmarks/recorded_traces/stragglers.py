@@ -36,7 +36,7 @@ ALL_WAITS = POINT_TO_POINT | BUCKETS | {GAP, AFTER_GAP, "embedding-grads-all-red
 
 
 class Variant(NamedTuple):
-    """What the hooks see of a job."""
+    """The measurements that the hooks take of a job."""
 
     waits: set[str]
     knows_stages: bool = True

@@ -225,10 +225,11 @@ def test_earlier_versions_are_bounded_and_end_with_a_success(pods, tmp_path):
 
 def test_background_pass_reports_an_error_and_tries_again(pods, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(PodArchive, "put", mock.Mock(side_effect=RuntimeError("broken on purpose")))
-    pods.start(0, timeouts=Timeouts(results_interval=0.1)).writes({"model": "x"})
+    pod = pods.start(0, timeouts=Timeouts(results_interval=0.1)).writes({"model": "x"})
     eventually(lambda: "has not stored 'model': the upload fails (broken on purpose)" in capsys.readouterr().err)
     monkeypatch.undo()
-    eventually((tmp_path / "storage/train/results/0a/worker-0/files/model").exists)
+    eventually(lambda: pod.reported() == ("", ""))
+    assert contents(tmp_path / "storage/train/results/0a/worker-0/files") == {"model": "x"}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What a finding is made from: the measurements of a period, and the seconds that one cause has cost in it."""
+"""The inputs of a finding: the measurements of a period, and the seconds that one cause has cost in it."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

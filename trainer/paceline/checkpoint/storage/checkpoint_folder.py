@@ -1,4 +1,4 @@
-"""What checkpoints need on a volume, which every writer must share and which may be slow to show their files."""
+"""Store checkpoints on a volume, which every writer must share and which may be slow to show their files."""
 
 import stat
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""How far the storage is behind a pod's working directory."""
+"""Track how far the storage is behind a pod's working directory."""
 
 import time
 from collections.abc import Collection, Mapping

@@ -21,7 +21,7 @@ WORKER_LOOP = "_worker_loop"
 
 
 class LoaderState(Enum):
-    """What the loader that the training thread is in does."""
+    """The state of the loader that the training thread is using."""
 
     STARTING = auto()  # It creates its processes, waits for their first batch, or shuts them down.
     REFILLING = auto()  # It waits for an epoch's first batch from persistent processes.

@@ -21,7 +21,7 @@ MAX_DRAWS = 1000  # That are timed in one step. A pass over a dataset without an
 
 @dataclass
 class Iteration:
-    """What is known of a DataLoader's iterator. Times are from time.perf_counter."""
+    """The settings and state of a DataLoader's iterator. Times are from time.perf_counter."""
 
     processes: int = 0
     is_persistent: bool = False
