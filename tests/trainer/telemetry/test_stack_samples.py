@@ -7,12 +7,13 @@ import threading
 import time
 import zlib
 from dataclasses import replace
+from itertools import takewhile
 
 import msgspec
 import pytest
 import torch
 
-from paceline._torch import compat, known_frames
+from paceline._torch import compat, known_frames, thread_stacks
 from paceline._torch.code_sites import StackReader
 from paceline.telemetry.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.telemetry.worker import stack_rules, stack_sampler
@@ -37,7 +38,7 @@ def stack_in(native, function):
     def on_event(frame, event, called):
         if event == "c_call" and called.__name__ == native and not stacks:
             reader = StackReader(threading.get_ident())
-            stacks.append(reader.read()[:-3])  # Without this hook and the reader.
+            stacks.append(tuple(takewhile(lambda site: site.function != "stack_in.on_event", reader.read())))
 
     def run():
         sys.setprofile(on_event)
@@ -181,6 +182,45 @@ def test_evaluation_does_not_excuse_a_python_loop_inside_the_model():
 
 def test_torch_has_the_functions_by_which_stacks_are_recognized():
     assert [name for name in known_frames.ALL if compat.find(name) is None] == []
+
+
+@pytest.mark.parametrize("read", [lambda thread: StackReader(thread).read(), lambda _: thread_stacks.of_all_threads()])
+def test_reading_a_stack_never_keeps_the_scripts_locals_alive(read):
+    """torch restores thread-local state when a local is freed. The function returns after each line of the reader."""
+    entered, may_return = threading.Semaphore(0), threading.Semaphore(0)
+    freed_by, is_done = [], False
+
+    class Guard:
+        def __del__(self):
+            freed_by.append(threading.get_ident())
+
+    def guarded(guard):
+        entered.release()
+        may_return.acquire()
+
+    def script():
+        while not is_done:
+            guarded(Guard())
+
+    def switch(frame, *_):
+        if "/paceline/_torch/" in frame.f_code.co_filename and len(freed_by) < 200:
+            may_return.release()
+            entered.acquire()
+        return switch
+
+    thread = threading.Thread(target=script, daemon=True)
+    thread.start()
+    entered.acquire()
+    tracer = sys.gettrace()
+    sys.settrace(switch)
+    try:
+        assert read(thread.ident)
+    finally:
+        sys.settrace(tracer)
+        is_done = True
+        may_return.release()
+        thread.join()
+    assert set(freed_by) == {thread.ident}
 
 
 def test_long_step_keeps_the_shares_of_its_stacks():

@@ -1,7 +1,7 @@
 """Read a thread's stack cheaply, and say of each frame whose code it is, what it calls and which loops it is in."""
 
+import builtins
 import dis
-import gc
 import multiprocessing
 import os
 import sys
@@ -11,14 +11,16 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from pathlib import Path
-from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from typing import Any
 
 import torch
+
+from paceline._torch import thread_stacks
 
 MAX_FRAMES = 500  # The innermost ones.
 MAX_SITES = 20_000
 PACKAGE = f"{Path(__file__).parents[1]}/"
-WRAPPERS = f"{PACKAGE}_torch/entry_points.py"  # Stacks leave these frames out.
 CALLER_FRAMES = 20
 STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
 ROOTS = ("LOAD_GLOBAL", "LOAD_NAME")
@@ -63,7 +65,7 @@ class StackReader:
 
     def read(self) -> tuple[Site, ...]:
         """Return the stack, outermost first. It is empty if the thread has ended."""
-        return self._read(_frames(self._thread))
+        return self._read(self._thread)
 
     def read_own(self) -> tuple[Site, ...]:
         """Return the caller's stack without Paceline's innermost frames, below the thread's if it is another's.
@@ -79,41 +81,35 @@ class StackReader:
         if (key := tuple(places)) not in self._own:
             if len(self._own) >= MAX_SITES:
                 self._own.clear()
-            sites = [
-                site
-                for each in dict.fromkeys((self._thread, threading.get_ident()))
-                for site in self._read(_frames(each))
-            ]
+            sites = [site for each in dict.fromkeys((self._thread, threading.get_ident())) for site in self._read(each)]
             while sites and sites[-1].owner is Owner.PACELINE:
                 sites.pop()
             self._own[key] = tuple(sites)
         return self._own[key]
 
-    def _read(self, frames: list[tuple[FrameType, int]]) -> tuple[Site, ...]:
+    def _read(self, thread: int) -> tuple[Site, ...]:
         sites: list[Site] = []
-        for frame, offset in frames:
-            key = id(frame.f_code), offset
+        for code, offset, scope in thread_stacks.positions(thread)[:MAX_FRAMES]:
+            key = id(code), offset
             if (known := self._sites.get(key)) is None:
                 if len(self._sites) >= MAX_SITES:
                     self._sites.clear()
-                known = self._sites[key] = self._site(frame, offset, is_innermost=not sites), frame.f_code
+                known = self._sites[key] = self._site(code, offset, scope, is_innermost=not sites), code
             sites.append(known[0])
         return tuple(reversed(sites))
 
-    def _site(self, frame: FrameType, offset: int, is_innermost: bool) -> Site:
-        code = frame.f_code
-        module = str(frame.f_globals.get("__name__", ""))
+    def _site(self, code: CodeType, offset: int, scope: dict[str, Any], is_innermost: bool) -> Site:
+        module = str(scope.get("__name__", ""))
         owner = self._owner(code.co_filename, module)
         file = code.co_filename.rpartition("-packages/")[2].removeprefix(STANDARD_LIBRARY[0]).removeprefix(self._folder)
-        line = next((line for start, end, line in code.co_lines() if start <= offset < end), None)
         # A comprehension or lambda gets the name of the function around it.
         function = ".".join(name for name in code.co_qualname.split(".") if not name.startswith("<")) or "<module>"
         is_decoded = owner is Owner.USER or (is_innermost and owner is Owner.LIBRARY)
-        callee = _callee(frame, offset) if is_decoded else ""
+        callee = _callee(code, offset, scope) if is_decoded else ""
         loops = _loops(code, offset) if owner is Owner.USER else ()
         is_closure = "<locals>" in code.co_qualname
-        line = line or code.co_firstlineno
-        return Site(owner, module, file, line, function, callee, "torch" in frame.f_globals, loops, is_closure)
+        line = thread_stacks.line_at(code, offset)
+        return Site(owner, module, file, line, function, callee, "torch" in scope, loops, is_closure)
 
     def _owner(self, path: str, module: str) -> Owner:
         package = module.partition(".")[0]
@@ -128,25 +124,6 @@ class StackReader:
         if self._main_package and module.startswith(self._main_package):
             return Owner.USER
         return Owner.LIBRARY if "-packages/" in path or path.startswith((*STANDARD_LIBRARY, "<")) else Owner.USER
-
-
-def _frames(thread: int) -> list[tuple[FrameType, int]]:
-    """Return a thread's frames with their current offsets, innermost first."""
-    # Python 3.11 can deadlock if it collects garbage while it creates these frame objects (CPython issue 106883).
-    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses_collector:
-        gc.disable()
-    try:
-        frames: list[tuple[FrameType, int]] = []
-        frame = sys._current_frames().get(thread)
-        while frame is not None and len(frames) < MAX_FRAMES:
-            if frame.f_code.co_filename != WRAPPERS:
-                frames.append((frame, frame.f_lasti))
-            frame = frame.f_back
-        return frames
-    finally:
-        if pauses_collector:
-            gc.enable()
 
 
 def _main_program() -> tuple[bool, str | None]:
@@ -169,19 +146,19 @@ def _loops(code: CodeType, offset: int) -> tuple[Loop, ...]:
     return tuple(sorted({(id(code), each.argval) for each in jumps if each.argval <= offset <= each.offset}))
 
 
-def _callee(frame: FrameType, offset: int) -> str:
+def _callee(code: CodeType, offset: int, scope: dict[str, Any]) -> str:
     """Name what an instruction calls, such as `time.sleep`. A native function has no frame that would tell.
 
     The instructions that load the function start at the same place in the source as the call.
     """
-    instructions = [each for each in _instructions(frame.f_code) if each.offset <= offset]
+    instructions = [each for each in _instructions(code) if each.offset <= offset]
     if not instructions or "CALL" not in (call := instructions[-1]).opname:
         return ""
     chain = [each for each in instructions if _start(each) == _start(call) and each.opname in ROOTS + ATTRIBUTES]
     if not chain:
         return ""
     names = [str(each.argval) for each in chain]
-    root = frame.f_globals.get(names[0], frame.f_builtins.get(names[0])) if chain[0].opname in ROOTS else None
+    root = scope.get(names[0], vars(builtins).get(names[0])) if chain[0].opname in ROOTS else None
     if type(root) is ModuleType:
         name = ".".join([root.__name__, *names[1:]])
     elif type(root) in (BuiltinFunctionType, type) and len(names) == 1:

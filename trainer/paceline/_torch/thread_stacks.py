@@ -1,10 +1,18 @@
 """Read the stacks of this process's threads, and recognize the frames in which a script waits for other workers."""
 
+import gc
 import sys
+from collections.abc import Iterator
+from itertools import accumulate, chain, repeat, takewhile
+from operator import attrgetter, call, methodcaller
 from pathlib import PurePath
-from types import FrameType
+from types import CodeType
+from typing import Any
 
 Frame = tuple[str, int, str]  # File, line and function.
+Position = tuple[CodeType, int, dict[str, Any]]  # A frame's code, offset and globals.
+POSITION = attrgetter("f_code", "f_lasti", "f_globals")
+WRAPPERS = str(PurePath(__file__).with_name("entry_points.py"))  # Stacks leave these frames out.
 # Modules of torch in which a thread blocks only on a collective.
 COLLECTIVES = (
     "torch/distributed/distributed_c10d.py",
@@ -16,16 +24,39 @@ COLLECTIVES = (
 
 def of_all_threads() -> dict[int, list[Frame]]:
     """Return each thread's frames, innermost first, by thread identifier."""
-    return {thread: _frames(frame) for thread, frame in sys._current_frames().items()}
+    return {
+        thread: [(code.co_filename, line_at(code, offset), code.co_name) for code, offset, _ in positions(thread)]
+        for thread in _list_atomically(chain.from_iterable(map(call, [sys._current_frames])))
+    }
 
 
-def _frames(frame: FrameType | None) -> list[Frame]:
-    frames = []
-    while frame is not None:
-        if not frame.f_code.co_filename.endswith("paceline/_torch/entry_points.py"):
-            frames.append((frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
-        frame = frame.f_back
-    return frames
+def positions(thread: int) -> list[Position]:
+    """Return the positions of a thread's frames, innermost first."""
+    innermost = map(methodcaller("get", thread), map(call, [sys._current_frames]))
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    return [each for each in _list_atomically(map(POSITION, frames)) if each[0].co_filename != WRAPPERS]
+
+
+def _list_atomically(values: Iterator[Any]) -> list[Any]:
+    """Exhaust an iterator that runs no Python code, so that no other thread runs while it holds a frame.
+
+    A held frame keeps its function's locals after the return, and they are then freed in the wrong thread. torch
+    restores thread-local state in the destructors of such locals, for example when it prints a tensor.
+    """
+    # Python 3.11 can also deadlock if it collects garbage while it creates frame objects (CPython issue 106883).
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()
+    try:
+        return list(values)
+    finally:
+        if pauses_collector:
+            gc.enable()
+
+
+def line_at(code: CodeType, offset: int) -> int:
+    """Return the line of an instruction."""
+    return next((line for start, end, line in code.co_lines() if start <= offset < end), None) or code.co_firstlineno
 
 
 def is_collective(file: str) -> bool:
