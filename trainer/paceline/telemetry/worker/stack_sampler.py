@@ -1,6 +1,8 @@
 """Sample the training thread's stack from a thread, at random times."""
 
 import logging
+import math
+import os
 import random
 import resource
 import signal
@@ -23,6 +25,8 @@ MEAN_SECONDS = 0.025
 EARLY_SAMPLES = 2400
 LATER_SECONDS = 0.1
 MAX_SAMPLES = 4096  # That wait for the end of their step, which may include hours of evaluation.
+PROMPT_SECONDS = 1e-4  # The interpreter's switch interval just before a sample.
+AIMING_SECONDS = 0.001, 0.005
 log = logging.getLogger("paceline")
 
 
@@ -51,6 +55,7 @@ class StackSampler:
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._is_stopped = False
+        self._usual_interval = sys.getswitchinterval()
 
     @property
     def is_on(self) -> bool:
@@ -62,6 +67,7 @@ class StackSampler:
         """Start sampling the calling thread after its first step."""
         if self._thread is None:
             known_frames.check()
+            os.register_at_fork(after_in_child=self._restore_interval)
             trainer = threading.get_ident()
             self._thread = threading.Thread(target=self._run, args=(trainer,), name="sampler", daemon=True)
             self._thread.start()
@@ -86,16 +92,27 @@ class StackSampler:
             for mean in chain(repeat(MEAN_SECONDS, EARLY_SAMPLES), repeat(LATER_SECONDS)):
                 if self._is_stopped:
                     break
-                self._sample(reader, intervals.expovariate(1 / mean), mean)
+                self._sample(reader, intervals.expovariate(1 / mean), intervals.uniform(*AIMING_SECONDS), mean)
         except Exception as error:
             log.warning("stacks are no longer sampled, so findings will name no lines: %r", error)
 
-    def _sample(self, reader: StackReader, pause: float, mean: float) -> None:
+    def _sample(self, reader: StackReader, pause: float, aiming: float, mean: float) -> None:
         """Wait, and take one sample. Its weight includes the time for which a native call has kept the GIL."""
         switches = _switches()
         due = time.perf_counter() + pause
         time.sleep(pause)
         taken = time.perf_counter()
+        weight = mean + taken - due
+        if taken - due < sys.getswitchinterval():
+            # A thread gets the GIL where the script releases it, so short stretches of Python would never be sampled.
+            switches = _switches()
+            due = taken + aiming
+            self._usual_interval = sys.getswitchinterval()
+            sys.setswitchinterval(PROMPT_SECONDS)
+            time.sleep(aiming)
+            self._restore_interval()
+            weight += time.perf_counter() - taken
+            taken = time.perf_counter()
         # Sleeping gives up the CPU once, and waiting for the GIL does so again.
         ran_python = _switches() > switches + 1 if switches else taken - due > sys.getswitchinterval()
         clock = self._clock
@@ -105,11 +122,15 @@ class StackSampler:
         is_idle = clock.is_device_idle()
         if phase == "data":
             stack += self.loaders.stack() if awaits_loader(stack) else ()
-        sample = Sample(due, taken, mean + taken - due, stack, phase, ran_python, *state, is_idle)
+        sample = Sample(due, taken, weight, stack, phase, ran_python, *state, is_idle)
         with self._lock:
             self._samples.append(sample)
             if len(self._samples) == MAX_SAMPLES:
                 self._samples = _resampled(self._samples, MAX_SAMPLES // 2)
+
+    def _restore_interval(self) -> None:
+        if math.isclose(sys.getswitchinterval(), PROMPT_SECONDS):  # Otherwise the script has just set its own.
+            sys.setswitchinterval(self._usual_interval + 1e-7)  # It is rounded down to microseconds.
 
 
 def _resampled(samples: list[Sample], count: int) -> list[Sample]:
