@@ -385,6 +385,12 @@ def test_steady_growth_is_told_as_growth_with_its_phase():
     assert finding.cost == pytest.approx(1 - train()[1] / seconds, abs=0.05)
 
 
+def test_most_of_a_pipeline_stage_may_only_wait_for_the_rest():
+    facts = [WorkerFacts(stage=worker // 4) for worker in range(8)]
+    analysis, _ = train(on({0, 5, 6, 7}, compute=2), workers=8, facts=facts)
+    assert found(analysis.overall_findings()) == {"compute": [0], "unknown": []}
+
+
 def test_no_machine_is_blamed_where_waits_are_unseen():
     facts = [WorkerFacts(blind_spot="some waits are not timed")] * 4
     (finding,) = train(on({0, 1, 3}, compute=2), facts=facts)[0].overall_findings()

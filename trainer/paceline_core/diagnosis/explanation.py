@@ -2,7 +2,7 @@
 
 import math
 import statistics
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from paceline_core.diagnosis import samples, wording
@@ -32,21 +32,35 @@ def explain(period: Period) -> list[Finding]:
         return []
     found: list[Loss] = []
     remaining = defaultdict[Cause, float](float, losses.shared)
-    is_blind = any(each.blind_spot for each in period.facts)
+    unsure = _with_unseen_waits(period)
     for cause in PER_WORKER:
-        if is_blind and cause in NEEDS_ALL_WAITS:
-            remaining[Cause.UNKNOWN] += sum(losses.lost[cause])
-            continue
         gaps = _at_fault(losses, cause, period.facts)
+        if unsure and cause in NEEDS_ALL_WAITS:
+            gaps = {worker: gap for worker, gap in gaps.items() if cause is Cause.COMPUTE and worker not in unsure}
         seconds = sum(losses.lost[cause][worker] for worker in gaps)
         if seconds < MIN_COST * losses.seconds:
             least = math.inf if period.in_lockstep else SLOW_ALONE * losses.seconds / losses.steps
             gaps = {worker: gap for worker, gap in gaps.items() if gap >= least}
             seconds = sum(losses.lost[cause][worker] for worker in gaps)
         found += _of_workers(period, cause, gaps) if gaps else ()
-        remaining[WITHOUT_WORKER.get(cause, cause)] += sum(losses.lost[cause]) - seconds
+        rest = Cause.UNKNOWN if unsure and cause in NEEDS_ALL_WAITS else WITHOUT_WORKER.get(cause, cause)
+        remaining[rest] += sum(losses.lost[cause]) - seconds
     found += SharedLosses(period, remaining).notable()
     return sorted((wording.finding(loss, period) for loss in found), key=lambda finding: -finding.cost)
+
+
+def _with_unseen_waits(period: Period) -> set[int]:
+    """Return the workers whose compute time may include a wait.
+
+    Pipelines often bring their own communication. If most of a stage seems slow, it may just wait for the rest.
+    """
+    facts = period.facts
+    if any(each.blind_spot for each in facts):
+        return set(range(len(facts)))
+    sizes = Counter(each.stage for each in facts)
+    slow = _at_fault(period.losses, Cause.COMPUTE, facts) if len(sizes) > 1 else {}
+    counts = Counter(facts[worker].stage for worker in slow)
+    return {worker for worker in slow if 2 * counts[facts[worker].stage] > sizes[facts[worker].stage]}
 
 
 def _of_workers(period: Period, cause: Cause, gaps: Mapping[int, float]) -> Iterator[Loss]:
