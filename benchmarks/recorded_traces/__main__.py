@@ -3,10 +3,10 @@
 import argparse
 from pathlib import Path
 
-from benchmarks.recorded_traces import idle_devices, stragglers
+from benchmarks.recorded_traces import hangs, idle_devices, stragglers
 
 # Each part has `rows(folder)`, and `SOURCES`, which maps its GitHub repositories to their commits.
-PARTS = (stragglers, idle_devices)
+PARTS = (stragglers, idle_devices, hangs)
 
 
 def main() -> None:

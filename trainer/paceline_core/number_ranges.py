@@ -1,8 +1,10 @@
 """Compact ranges of numbers, such as `0-3,7`, which a status uses to list workers."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 MOST = 1_000_000  # The most numbers that are parsed.
+
+NAMES_LENGTH = 60
 
 
 def ranges(values: Iterable[int]) -> str:
@@ -22,3 +24,11 @@ def numbers(written: str, most: int = MOST) -> frozenset[int]:
     if any(last < first for first, last in ends) or sum(last - first + 1 for first, last in ends) > most:
         raise ValueError(f"expected ranges of at most {most} numbers")
     return frozenset(n for first, last in ends for n in range(first, last + 1))
+
+
+def worker_names(workers: Collection[int]) -> str:
+    """Name workers in a bounded text, such as `worker-1` or `workers 0,2-7`."""
+    listed = ranges(workers)
+    if len(listed) > NAMES_LENGTH:
+        listed = f"{listed[:NAMES_LENGTH].rpartition(',')[0]},... ({len(workers)} in all)"
+    return f"worker-{listed}" if len(workers) == 1 else f"workers {listed}"

@@ -18,6 +18,7 @@ from paceline_core.advice import Advice
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.findings import Finding
+from paceline_core.failures.states import Explanation
 
 BOUNDED = Meta(max_length=MAX_NAMES)
 Findings = Annotated[tuple[Finding, ...], Meta(max_length=50)]  # The most costly first.
@@ -209,6 +210,7 @@ class Status(Document):
     account: Account | None = None  # Of all steps.
     advice: Advice | None = None
     stall: StallStatus | None = None
+    explanation: Explanation | None = None  # Of the latest stall, which outlasts it if the workers then fail.
 
     @property
     def updates(self) -> int:

@@ -17,6 +17,7 @@ from paceline._torch import (
     compat,
     ddp,
     entry_points,
+    flight_recorder,
     grad_scaler,
     introspection,
     module_hooks,
@@ -85,10 +86,10 @@ def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):
         group = dist.new_group([0])
         calls = []
         collective_waits.observe_synchronous(lambda: not calls.append("begin"), lambda: calls.append("end"))
-        before = collective_waits.nccl_operation_counts()
+        before = flight_recorder.read().issued
         dist.all_reduce(torch.ones(1), group=group)
         dist.all_reduce(torch.ones(1), group=group, async_op=True).wait()
-        after = collective_waits.nccl_operation_counts()
+        after = flight_recorder.read().issued
         assert sorted(after[key] - before[key] for key in after) == [0, 2]
         assert calls == ["begin", "end"]
     finally:
@@ -301,4 +302,4 @@ def test_modules_that_block_on_collectives_exist():
     root = Path(torch.__file__).parents[1]
     assert all((root / name).is_file() for name in thread_stacks.COLLECTIVES)
     assert thread_stacks.is_collective(dist.distributed_c10d.__file__)
-    assert collective_waits.nccl_operation_counts() is None
+    assert not any(map(collective_waits.is_on_device, collective_waits.groups()))

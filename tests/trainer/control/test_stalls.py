@@ -25,9 +25,12 @@ from paceline.control.stalls.idle_report import IdleReport
 from paceline.control.stalls.monitor import StallMonitor
 from paceline.control.stalls.progress_watch import ProgressWatch
 from paceline.reports.sources import local_process
+from paceline.telemetry.worker.loader_samples import LoaderSamples
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import FrameKind, Header
 from paceline_core import stalls
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import End, Traffic
 from paceline_core.launch import Role
 from tests.support.inprocess import launch
 from tests.support.runs import LONGEST_SECONDS, Run, command, environment, eventually, manifest, write
@@ -36,6 +39,23 @@ RULES = Path(__file__).parents[3] / "charts/paceline/rules/paceline.yaml"
 BUSY = IdleReport(1000, 1000, ((("/app/train.py", 8, "read"), ("/app/train.py", 20, "<module>")),), waiting=False)
 WAITS = IdleReport(1000, 1000, ((("/app/train.py", 30, "step"),),), waiting=True)
 UNKNOWN = replace(BUSY, waiting=None)
+
+
+def find(reports, present, awaits_replacement=False, ended=()):
+    workers = [Process(rank, idle=reports[rank].position() if rank in reports else None) for rank in range(present)]
+    workers += [Process(rank, end=End(0)) for rank in ended]
+    return verdict.find(workers, reports, 300, len(reports) == present and not awaits_replacement)
+
+
+def monitor_of(reports, script_timeout=0):
+    membership = Membership(3, 60)
+    membership.allow_waits(script_timeout)
+    status: Any = SimpleNamespace(step_seconds=list, version=5, workers=[SimpleNamespace(step=5)] * 3)
+    monitor = StallMonitor(launch(Role.SERVER, workers=3), membership, status)
+    hello = Header(FrameKind.HELLO, bytes(16))
+    monitor._reports = {worker: (hello, replace(report, native=True)) for worker, report in enumerate(reports)}
+    monitor.poll()
+    return monitor, membership, status
 
 
 def test_stall_limit_matches_the_alert_rule() -> None:
@@ -59,10 +79,10 @@ VERDICTS = {  # The reports, the number of workers, and the hung ones: () if tha
     "all wait": ([WAITS, WAITS], 2, ()),
     "the only one that may not wait": ([WAITS, UNKNOWN], 2, (1,)),
     "either may wait": ([WAITS, UNKNOWN, UNKNOWN], 3, ()),
-    "behind in NCCL": ([replace(UNKNOWN, collectives={"0": count}) for count in (8, 7, 8)], 3, (1,)),
+    "behind in NCCL": ([replace(UNKNOWN, traffic=Traffic({"0": count})) for count in (8, 7, 8)], 3, (1,)),
     "behind in a mesh": (
         [
-            replace(UNKNOWN, collectives={"0": 1, f"row {rank // 2}": row, f"column {rank % 2}": column})
+            replace(UNKNOWN, traffic=Traffic({"0": 1, f"row {rank // 2}": row, f"column {rank % 2}": column}))
             for rank, (row, column) in enumerate([(9, 5), (9, 5), (9, 4), (8, 4)])
         ],
         4,
@@ -74,7 +94,7 @@ VERDICTS = {  # The reports, the number of workers, and the hung ones: () if tha
 @pytest.mark.parametrize("case", VERDICTS)
 def test_stall_names_only_workers_that_stand_out(case: str) -> None:
     reports, present, hung = VERDICTS[case]
-    stall = verdict.find(dict(enumerate(reports)), present, 300, awaits_replacement=False)
+    stall = find(dict(enumerate(reports)), present)
     assert (stall and stall.hung) == hung
     assert stall is None or ("cannot tell" in stall.headline()) == (hung == ())
 
@@ -82,18 +102,18 @@ def test_stall_names_only_workers_that_stand_out(case: str) -> None:
 @pytest.mark.parametrize(
     ("reports", "headline"),
     [
-        ([WAITS, WAITS], "worker-2 ended, and the others have waited for 1000 s"),
+        ([WAITS, WAITS], "worker-2 ended, while workers 0-1 wait (at train.py:30)"),
         ([WAITS, BUSY], "worker-1 has made no progress"),
         ([BUSY, BUSY], "no worker has made progress"),
     ],
 )
 def test_finished_worker_is_named_only_if_all_others_wait(reports, headline):
-    stall = verdict.find(dict(enumerate(reports)), 2, 300, awaits_replacement=False, ended={2})
+    stall = find(dict(enumerate(reports)), 2, ended={2})
     assert stall.headline().startswith(headline)
 
 
 def test_waiting_for_a_replacement_is_no_stall() -> None:
-    assert verdict.find({0: WAITS}, 1, 300, awaits_replacement=True) is None
+    assert find({0: WAITS}, 1, awaits_replacement=True) is None
 
 
 def test_stall_messages_are_bounded_and_printable() -> None:
@@ -101,7 +121,7 @@ def test_stall_messages_are_bounded_and_printable() -> None:
         frames = [["\x1b[2J\n" * 100, worker, "\u202e" * 200]] * 70
         return replace(BUSY, stacks=stacks.read([frames]), waiting=worker % 2 == 0)
 
-    stall = verdict.find({worker: report(worker) for worker in range(200)}, 200, 300, awaits_replacement=False)
+    stall = find({worker: report(worker) for worker in range(200)}, 200)
     assert stall is not None
     message = f"{stall.headline()}: {stall.where()}"
     assert len(message) <= 1024
@@ -128,14 +148,21 @@ TIMEOUTS = {  # The reports of a torch.distributed script's three workers, and w
 @pytest.mark.parametrize("case", TIMEOUTS)
 def test_native_script_fails_only_if_a_worker_waits(case: str) -> None:
     reports, ends = TIMEOUTS[case]
-    membership = Membership(3, 60)
-    status: Any = SimpleNamespace(step_seconds=list)
-    monitor = StallMonitor(launch(Role.SERVER, workers=3), membership, status)
-    hello = Header(FrameKind.HELLO, bytes(16))
-    monitor._reports = {worker: (hello, replace(report, native=True)) for worker, report in enumerate(reports)}
-    monitor.poll()
+    monitor, membership, _ = monitor_of(reports)
     assert monitor.current is not None
     assert (membership.failure is not None) == ends
+
+
+def test_stall_is_known_before_a_short_timeout_and_until_the_next_step(monkeypatch, caplog):
+    monkeypatch.setattr("paceline.control.stalls.monitor.POLL_SECONDS", 0)
+    assert monitor_of([replace(BUSY, seconds=6)] * 3, script_timeout=10)[0].current is None
+    monitor, _, status = monitor_of([replace(each, seconds=6) for each in (WAITS, BUSY, WAITS)], script_timeout=10)
+    monitor._reports.clear()
+    monitor.poll()
+    assert (monitor.explanation.workers, "is over" in caplog.text) == ((1,), False)
+    status.version += 1
+    monitor.poll()
+    assert (monitor.explanation, "is over" in caplog.text) == (None, True)
 
 
 @pytest.mark.slow
@@ -154,7 +181,7 @@ def test_longer_script_timeout_takes_precedence(run: Run) -> None:
 
 def test_progress_watch_error_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(ProgressWatch, "_samples", lambda _: 1 / 0)
-    watch = ProgressWatch(launch(Role.WORKER), PhaseClock())
+    watch = ProgressWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples())
     watch.start(native=False)
     watch.stop()
     assert "a hang of worker-0 will not be reported: ZeroDivisionError" in caplog.text
@@ -170,7 +197,7 @@ def test_stacks_include_script_threads_but_no_values() -> None:
     thread = threading.Thread(target=prefetch, args=("hunter2",), name="hunter2")
     thread.start()
     started.wait()
-    text = json.dumps(ProgressWatch(launch(Role.WORKER), PhaseClock()).stacks())
+    text = json.dumps(ProgressWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples()).stacks())
     done.set()
     thread.join()
     assert "prefetch" in text
@@ -283,7 +310,7 @@ def test_worker_holding_the_gil_is_reported_as_hung(
     script = SCRIPT.format(setup=setup) + "while not os.path.exists('end'): model(torch.ones(4)); time.sleep(0.05)"
     with running(tmp_path, script, strategy=strategy, gradients={"timeoutSeconds": 14}) as process:
         eventually(lambda: (tmp_path / "gate").exists() and stall() is not None)
-        named = r"worker-1 has made no progress for \d+ s, while worker-0 waits: worker-1 in read_share \(train.py:10\)"
+        named = r"worker-1 has made no progress for \d+ s \(at train.py:10.*while worker-0 waits.*: worker-1 in read_"
         assert re.match(named, stall()["message"])
         assert stall()["hung"] == "1"
         assert main(["stacks", str(tmp_path / "run")]) == 0
@@ -326,3 +353,24 @@ def test_optimizerless_script_fails_once_a_worker_waits(run: Run) -> None:
     assert "cannot tell whether one hangs" in outcome.output
     assert outcome.output.count("the pause is over") == 2
     assert re.match(r"WorkerHung: worker-1 .* while worker-0 waits.* read_share", outcome.result["error"]["message"])
+
+
+SKIPS = f"""
+import datetime, torch, torch.distributed as dist
+dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=12))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+{OPTIMIZER}
+for step in range(5 if dist.get_rank() == 1 else 6):
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+dist.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_skipped_batch_is_explained_after_the_scripts_own_timeout(run: Run) -> None:
+    outcome = run(SKIPS, strategy="AllReduce", workers=3, runPolicy={"backoffLimit": 0})
+    found = outcome.result["explanation"]
+    assert (found["cause"], found["workers"], found["victims"]) == ("mismatch", [1], [0, 2]), outcome.output
+    assert (found["step"], found["line"]) == (5, "train.py:9")
+    assert outcome.output.endswith(f"Failed: {found['message']}\n")

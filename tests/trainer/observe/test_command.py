@@ -81,7 +81,9 @@ def test_streams_files_and_exit_code_pass_through(tmp_path):
         with start(tmp_path, "sh", "-c", text, "-- $(x)", setup="", pass_fds=[file.fileno()]) as process:
             output, errors = process.communicate("input")
     assert (process.returncode, output, (tmp_path / "inherited").read_text()) == (7, "input", "open\n")
-    assert errors.startswith("-- $(x)\npaceline: nothing was measured")
+    assert errors.startswith("-- $(x)\n\nFailed after")
+    assert errors.splitlines()[-1].startswith("Failed: the command exited with code 7")
+    assert observe(tmp_path, "true", setup="")[1].startswith("paceline: nothing was measured")
 
 
 SIGNALS = """

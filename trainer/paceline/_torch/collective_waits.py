@@ -101,19 +101,13 @@ def operation_count() -> int | None:
     return None
 
 
-def nccl_operation_counts() -> dict[str, int] | None:
-    """Return the number of collectives that each group on a device has issued, or None if there is no such group.
-
-    A group has the same key on all of its members.
-    """
-    counts = {}
-    for group in _groups():
-        with suppress(AttributeError, KeyError, RuntimeError, ValueError):
-            if any(name in str(dist.get_backend_config(group)) for name in ON_DEVICE):
-                key = f"{group.group_name}/{min(dist.get_process_group_ranks(group))}"
-                counts[key] = int(group._get_sequence_number_for_group())
-    return counts or None
+def is_on_device(group: Any) -> bool:
+    """Return True if a group's collectives run on a device, so that any read of a tensor may wait for them."""
+    with suppress(KeyError, RuntimeError, ValueError):  # It has just been destroyed.
+        return any(name in str(dist.get_backend_config(group)) for name in ON_DEVICE)
+    return False
 
 
-def _groups() -> list[Any]:
+def groups() -> list[Any]:
+    """Return this process's groups."""
     return list(getattr(compat.find(GROUPS), "pg_map", ()))

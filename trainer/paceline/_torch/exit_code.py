@@ -29,7 +29,7 @@ class Exits:
     def failed(self) -> BaseException | None:
         """Return the exception that ends the script with a nonzero code, or None. Call this at exit."""
         last = self._last
-        if last is not None and _code(last) and _ended_everything(last):
+        if last is not None and _ended_everything(last):
             return last
         # Before Python 3.12.4, multiprocessing runs its exit handlers while the exception is still current.
         error = self._printed or sys.exception()
@@ -46,7 +46,7 @@ class Exits:
             self._exit(status)
         except SystemExit as error:
             if threading.current_thread() is threading.main_thread():  # In another thread, it ends only that thread.
-                self._last = error
+                self._last = error if _code(error) else None  # It keeps the script's variables alive.
             raise
 
 

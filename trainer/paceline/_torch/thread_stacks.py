@@ -1,8 +1,9 @@
 """Read the stacks of this process's threads, and recognize the frames in which a script waits for other workers."""
 
 import gc
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain, repeat, takewhile
 from operator import attrgetter, call, methodcaller
 from pathlib import PurePath
@@ -20,6 +21,11 @@ COLLECTIVES = (
     "torch/distributed/utils.py",
     "torch/nn/parallel/distributed.py",
 )
+LIBRARY = re.compile(r"-packages/|/lib(64)?/python3|^<|/bin/[^/.]+$")
+PACKAGE = f"{PurePath(__file__).parents[1]}/"
+AWAITS_BATCH = "_try_get_data"
+# The names under which users know these functions of torch.
+CALLS = {"_engine_run_backward": "backward", "_call_impl": "forward", AWAITS_BATCH: "a process of its DataLoader"}
 
 
 def of_all_threads() -> dict[int, list[Frame]]:
@@ -57,6 +63,21 @@ def _list_atomically(values: Iterator[Any]) -> list[Any]:
 def line_at(code: CodeType, offset: int) -> int:
     """Return the line of an instruction."""
     return next((line for start, end, line in code.co_lines() if start <= offset < end), None) or code.co_firstlineno
+
+
+def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
+    """Return the innermost line of the user's code, or else of any, and the name of what it waits in."""
+    own = next((index for index, (file, _, _) in enumerate(frames) if _is_users(file)), None)
+    below = frames[:own]
+    calls = [CALLS[function] for _, _, function in frames if function == AWAITS_BATCH]
+    calls += [function for file, _, function in reversed(below) if file.endswith(COLLECTIVES[:2])]
+    calls += [CALLS[function] for _, _, function in below if function in CALLS]
+    lines = [f"{PurePath(file).name[-80:]}:{line}" for file, line, _ in frames[own:]]
+    return next(iter(lines), ""), next(iter(calls), "")
+
+
+def _is_users(file: str) -> bool:
+    return file.startswith(f"{PACKAGE}examples/") or not (LIBRARY.search(file) or file.startswith(PACKAGE))
 
 
 def is_collective(file: str) -> bool:

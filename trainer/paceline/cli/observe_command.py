@@ -7,6 +7,7 @@ import secrets
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -59,6 +60,7 @@ def observe(options: argparse.Namespace) -> int:
         not options.no_stack_samples,
         options.metrics_port,
         options.name or scripts.program_of(words),
+        _notes_file(),
     )
     environment = os.environ | settings.to_environment()
     try:
@@ -76,12 +78,18 @@ def observe(options: argparse.Namespace) -> int:
     code = command.wait()
     exit_code = code if code >= 0 else 128 - code
     with suppress(KeyboardInterrupt):
-        for line in _summary(analysis, exit_code, folder):
+        for line in _summary(analysis, f"{exit_code} {command.interrupt}", folder):
             standard_streams.say(printable(line, LONGEST))
     analysis.kill()
     if code < 0:
         wrapped_command.die_of(-code)
     return exit_code
+
+
+def _notes_file() -> str:
+    with suppress(OSError):  # Without a writable folder, failures are explained from the ranks' logs alone.
+        return os.path.join(tempfile.gettempdir(), f"paceline-{secrets.token_hex(8)}")
+    return ""
 
 
 def _check(words: Sequence[str], port: int | None) -> None:
@@ -96,10 +104,10 @@ def _check(words: Sequence[str], port: int | None) -> None:
         raise SpecError([f"--metrics-port {port}: must be between 1 and 65535"])
 
 
-def _summary(analysis: "subprocess.Popen[bytes]", exit_code: int, folder: Path) -> list[str]:
+def _summary(analysis: "subprocess.Popen[bytes]", ending: str, folder: Path) -> list[str]:
     """Return the last lines to print. There are none if another machine reports, or the analysis has said why."""
     try:
-        output, _ = analysis.communicate(f"{exit_code}\n".encode(), END_SECONDS)
+        output, _ = analysis.communicate(f"{ending}\n".encode(), END_SECONDS)
         if analysis.returncode:
             return [f"paceline: there is no summary, because the analysis ended with code {analysis.returncode}"]
         from paceline.launcher.local.display import summary

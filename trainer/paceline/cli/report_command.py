@@ -128,11 +128,11 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     if restarts := result.full_restarts:
         sentences.append(_restart_note(restarts))
     found = formatting.diagnosis_of(facts.status, past=True) if facts.status else []
-    sentences += formatting.sentences(found)
+    sentences += [] if result.failure else formatting.sentences(found)
     if not facts.waits_for_all and facts.status:
         sentences += [f"{w.name} was {' and '.join(w.verdicts)}" for w in facts.status.workers if w.verdicts]
         sentences.append(formatting.nobody(facts.strategy, len(facts.status.workers), 0, past=True))
-    elif facts.steps.rounds and not found:
+    elif facts.steps.rounds and not (found or result.failure):
         sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
     if facts.status:
         sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)

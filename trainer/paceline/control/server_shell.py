@@ -111,7 +111,9 @@ class ServerShell(ABC):
             script_warnings.warn(NO_UPDATE)
 
     def _live_status(self) -> dict[str, Any]:
-        return status.current(self.plane, self.stalls.current).to_json()
+        current = status.current(self.plane, self.stalls.current)
+        current.explanation = self.stalls.explanation
+        return current.to_json()
 
     def _open(self) -> None:
         """Start accepting connections."""

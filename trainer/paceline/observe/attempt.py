@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 
 from paceline.control.stalls import stacks
-from paceline.observe import rank_logs
+from paceline.observe import outcome, rank_logs
+from paceline.observe.ends import CommandEnd
 from paceline.observe.job_statistics import JobStatistics
 from paceline.observe.publisher import FORMAT, Publisher, reset
 from paceline.observe.rank_logs import LogName, LogReader, Record
@@ -27,6 +28,7 @@ from paceline.version import __version__
 from paceline_core import metric_series
 from paceline_core.errors import SpecError
 from paceline_core.launch import Launch, Role
+from paceline_core.number_ranges import worker_names
 
 ANALYSIS = "analysis-"  # The start of the name of each analysis's folder.
 GRACE_SECONDS = 10.0  # How long the analysis waits for the logs of all ranks to appear.
@@ -37,6 +39,19 @@ LONGEST = 2000  # Characters of a message, and lines of stacks.
 def say(text: str) -> None:
     """Print a message beside the job's own output."""
     standard_streams.say(f"paceline: {printable(text, LONGEST)}")
+
+
+def result_of(settings: Settings, attempt: int, started: float) -> dict[str, Any]:
+    """Return the fields of a result that need no measurements."""
+    return {
+        "training": settings.name,
+        "observed_attempt": attempt,
+        "started": datetime.fromtimestamp(started, UTC).isoformat(timespec="seconds"),
+        "duration_seconds": round(time.time() - started, 3),
+        "reported": {},
+        "weights_sha256": None,
+        "folder": settings.folder,
+    }
 
 
 class Attempt:
@@ -56,13 +71,25 @@ class Attempt:
         self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
         self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
         self._readers: dict[int, LogReader] = {}
+        self.observers: dict[int, str] = {}  # Of the ranks that have a log.
+        self._unreadable = set[int]()
         self._damaged = set[LogName]()
         self._warnings: list[str] = []
 
-    @property
-    def has_ended(self) -> bool:
-        """Return True if no further record is expected."""
-        return self.job is None or self.job.ended >= self._readers.keys()
+    def has_ended(self, commands: Mapping[str, CommandEnd]) -> bool:
+        """Return True if no further record is needed. Only a failed rank's command knows whether it was stopped."""
+        if self.job is None:
+            return True
+        finished = {rank for rank, end in self.job.ended.items() if not end.code}
+        return all(self.observers[rank] in commands for rank in self._readers.keys() - finished)
+
+    def conclude(self, commands: Mapping[str, CommandEnd]) -> dict[str, Any]:
+        """Return the outcome and its explanation, as far as this observer knows the ranks."""
+        if (job := self.job) is None:
+            return outcome.conclude({}, self.observers, commands)
+        job.find_stall(time.monotonic(), self.observers, commands)
+        stall = job.stall.explanation if job.stall else None
+        return outcome.conclude(job.processes(job.reports(self.observers, commands)), self.observers, commands, stall)
 
     @property
     def has_steps(self) -> bool:
@@ -77,6 +104,7 @@ class Attempt:
         logs = self._choose(oldest)
         if max(logs, default=0) >= self.world_size:  # A process has just joined, and a larger Attempt takes over.
             return True
+        self.observers = {rank: name.observer for rank, name in logs.items()}
         leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
         if self._waits_until is not None:
             if len(logs) < self._launch.world_size and now < self._waits_until and not is_ending:
@@ -94,7 +122,7 @@ class Attempt:
             if name not in self._damaged and (self.job or self._exports(name))
         }
         if self.job is not None:
-            self.job.expect(self._readers.keys(), now)
+            self.job.expect(self._readers.keys() - self._unreadable, now)
             foreign = [file for file in others if not file.startswith((ANALYSIS, "."))]
             for file in (*foreign, *(name.segment(oldest[name]) for name in oldest.keys() - logs.values())):
                 self._warn(f"{self._folder / file} is ignored: it is not a log of this job, which needs its own folder")
@@ -102,46 +130,43 @@ class Attempt:
             self._read(reader, oldest.get(reader.name, 0), now)
         return any(reader.has_more for reader in self._readers.values())
 
-    def publish(self, now: float) -> None:
+    def publish(self, now: float, commands: Mapping[str, CommandEnd]) -> None:
         """Announce a stall, and write the current state to the folder."""
         if (job := self.job) is None:
             return
         before = job.stall
-        job.find_stall(now)
-        if job.stall and (before is None or before.hung != job.stall.hung):
+        job.find_stall(now, self.observers, commands)
+        if job.stall and job.stall.differs_from(before):
             standard_streams.say(f"paceline: {printable_lines(job.stall.log_text(), LONGEST)}")
         elif before and not job.stall:
             say("the stall is over")
+        for warning in job.measured.memory_warnings():
+            self._warn(warning)
         self._publisher.publish(self._files(job, is_finished=False))
 
-    def finish(self, outcome: str, exit_code: int | None) -> dict[str, Any] | None:
+    def finish(self, conclusion: Mapping[str, Any], exit_code: int | None) -> dict[str, Any] | None:
         """Write and return the result, if this observer analyzes."""
         if (job := self.job) is None:
             return None
         for reader in self._readers.values():
             if reader.is_cut:
                 self._warn(f"{reader.path} ends within a record, so that rank's last steps are missing")
-        if exit_code == 0 and (running := sorted(self._readers.keys() - job.ended)):
-            self._warn(f"{stacks.names(running)} reported no end, so the last steps may be missing")
+        if exit_code == 0 and (running := sorted(self._readers.keys() - job.ended.keys())):
+            self._warn(f"{worker_names(running)} reported no end, so the last steps may be missing")
         if exit_code == 0 and not self.has_steps:
             self._warn("no step was measured, because no torch.optim optimizer updated the DDP model's own parameters")
         job.measured.end()
         files = self._files(job, is_finished=True)
         status = files[STATUS]
-        same = ("training", "topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
+        same = ("topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
         result: dict[str, Any] = {name: status[name] for name in same} | {
-            "result": outcome,
+            **conclusion,
             "exit_code": exit_code,
-            "observed_attempt": self.number,
-            "started": datetime.fromtimestamp(self._started, UTC).isoformat(timespec="seconds"),
-            "duration_seconds": round(time.time() - self._started, 3),
+            **result_of(self._settings, self.number, self._started),
             "account": status["account"],
             "findings": list(status["overall_findings"]),
             "verdict": status["overall_verdict"],
-            "reported": {},
-            "weights_sha256": None,
             "warnings": files[OBSERVED]["notices"],
-            "folder": self._settings.folder,
         }
         self._publisher.publish(files | {RESULT: result})
         self._publisher.close()
@@ -180,6 +205,11 @@ class Attempt:
             self._damaged.add(reader.name)
             self._warn(f"{error}; that rank is left out")
             return
+        except OSError as error:
+            self._unreadable.add(rank)
+            self._warn(f"a log in {self._folder} could not be read, and is tried again: {error.strerror}")
+            return
+        self._unreadable.discard(rank)
         if reader.has_skipped:
             self._warn("some steps are left out, because the ranks wrote them faster than they were analyzed")
         for each in records:

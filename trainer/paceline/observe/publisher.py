@@ -6,13 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files import bounded_reading, private_writing
-from paceline.reports.sources.run_folders import OBSERVED, RESULT
+from paceline.reports.sources.run_folders import OBSERVED, RESULT, ObservedRun
 from paceline.telemetry import json_text
 from paceline.telemetry.reported_step import ReportedStep
 from paceline.telemetry.server.step_log import StepLog
 from paceline_core.errors import SpecError
+from paceline_core.failures.states import Cause
 
 FORMAT = {"format": 1}
+OWN_FAULTS = (Cause.EXCEPTION, Cause.OUT_OF_MEMORY)  # These can be told without the logs of the other ranks.
 
 
 class Publisher:
@@ -24,6 +26,7 @@ class Publisher:
         self._warn = warn
         self._steps = StepLog(None)
         with self._writing():
+            folder.parent.mkdir(private_writing.FOLDER, exist_ok=True)
             folder.mkdir(private_writing.FOLDER)
             self._steps = StepLog(str(folder), is_bounded=True, waits=False)
 
@@ -65,6 +68,25 @@ def reset(root: Path) -> None:
     if not _is_foreign(root):
         (root / RESULT).unlink(missing_ok=True)
     _write(root / OBSERVED, FORMAT)
+
+
+def amend(root: Path, conclusion: Mapping[str, Any]) -> bool:
+    """Correct a result that was written before a later failure. Return False if no rank was measured."""
+    with suppress(SpecError):
+        if (folder := ObservedRun.of(root).folder) == root:
+            return False
+        result = bounded_reading.json_object(folder, RESULT) or {}
+        if result.get("result") == "Succeeded" or (
+            _cause(result) == Cause.UNKNOWN and _cause(conclusion) in OWN_FAULTS
+        ):
+            for each in (folder,) if _is_foreign(root) else (folder, root):
+                _write(each / RESULT, {**result, **conclusion})
+        return folder.parent.name != "0"
+    return False
+
+
+def _cause(result: Mapping[str, Any]) -> object:
+    return (result.get("explanation") or {}).get("cause")
 
 
 def _is_foreign(root: Path) -> bool:

@@ -6,6 +6,7 @@ import multiprocessing.util
 import os
 import platform
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -17,10 +18,13 @@ import torch
 import torch.distributed as dist
 
 from paceline._torch import device as devices
+from paceline._torch import flight_recorder
+from paceline._torch.exit_code import Exits
 from paceline.control.stalls.idle_watch import IdleWatch, thread_to_show
 from paceline.observe import rank_logs
 from paceline.observe.rank_logs import RECORD_STEPS, LogName, LogWriter, Record
 from paceline.observe.settings import VARIABLE, Settings
+from paceline.telemetry import failure
 from paceline.telemetry.worker.machine_state import MachineState
 from paceline.telemetry.worker.phase_hooks import Observer
 from paceline.telemetry.worker.script_hooks import ScriptHooks, TrainedModel
@@ -29,6 +33,7 @@ from paceline.telemetry.worker.step_record import StepRecords
 from paceline.telemetry.worker.telemetry import WorkerTelemetry
 from paceline.telemetry.worker.wait_time import Waiting
 from paceline_core.diagnosis import samples
+from paceline_core.failures.states import End
 
 # The longest waits of the training thread for the folder: when torch is imported, and at exit.
 START_SECONDS = 0.5
@@ -59,6 +64,7 @@ class ObservedRank:
         self._optimizer_calls = 0
         self._queues_until = 0.0
         self._is_ending = threading.Event()
+        self._failure: End | None = None
         self.observe_ddp = ScriptHooks(self._telemetry, self).observe_ddp
 
     def started(self, model: TrainedModel, observer: Observer) -> Waiting:
@@ -80,7 +86,7 @@ class ObservedRank:
         writer = threading.Thread(target=self._write, args=arguments, name="observe", daemon=True)
         writer.start()
         # A process that multiprocessing has forked skips atexit. A finalizer runs once, and only in this process.
-        atexit.register(multiprocessing.util.Finalize(None, self._end, (writer,), exitpriority=0))
+        atexit.register(multiprocessing.util.Finalize(None, self._end, (writer, Exits()), exitpriority=0))
         return Waiting(observer)
 
     def step_begins(self, optimizer: torch.optim.Optimizer, counts: bool) -> None:
@@ -106,21 +112,34 @@ class ObservedRank:
         try:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
             self._listing.join()
-            previous = self._previous_attempt
-            if name.world_size == 1:
-                previous, name = rank_logs.join_others(self._folder, name.observer)
-            writer = LogWriter(self._folder, previous, name)
-            watch = IdleWatch(self._observer.clock, min(IDLE_SECONDS, self._settings.stall_seconds / 2))
             with devices.beside_captures():
-                while not self._is_ending.wait(self._reporter.period):
-                    writer.append(self._take(watch, training_thread, is_last=False))
-                    self._queues_until = time.perf_counter() + BACKLOG_SECONDS
-                writer.append(self._take(watch, training_thread, is_last=True))
+                self._write_until_exit(name, training_thread)
         except Exception as error:
             log.warning(NOT_MEASURED, name.rank, self._folder, getattr(error, "strerror", None) or repr(error))
         finally:
             self._queues_until = 0.0
             self._telemetry.sampler.stop()
+
+    def _write_until_exit(self, name: LogName, training_thread: int) -> None:
+        """Write a record in each period. An error of the folder may pass."""
+        seconds = min(IDLE_SECONDS, self._settings.stall_seconds / 2)
+        watch = IdleWatch(self._observer.clock, self._telemetry.sampler.loaders, platform.node(), seconds)
+        place = (self._previous_attempt, name) if name.world_size > 1 else None
+        writer = None
+        has_warned = is_last = False
+        while True:
+            try:
+                place = place or rank_logs.join_others(self._folder, name.observer)
+                writer = writer or LogWriter(self._folder, *place)
+                writer.append(self._take(watch, training_thread, is_last))
+                self._queues_until = time.perf_counter() + BACKLOG_SECONDS
+            except OSError as error:
+                if not has_warned:
+                    log.warning(NOT_MEASURED, name.rank, self._folder, f"{error.strerror}; it keeps trying")
+                has_warned = True
+            if is_last:
+                return
+            is_last = self._is_ending.wait(self._reporter.period)
 
     def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
         steps, _ = self._reporter.take(everything=True)
@@ -131,8 +150,14 @@ class ObservedRank:
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])
         if is_last:
-            yield Record(is_last=True)
+            end = self._failure
+            if end is not None and end.is_victim:
+                end = replace(end, traffic=flight_recorder.read())
+            yield Record(is_last=True, end=end)
 
-    def _end(self, writer: threading.Thread) -> None:
+    def _end(self, writer: threading.Thread, exits: Exits) -> None:
+        with suppress(Exception):  # The error's __str__ may fail.
+            if (error := getattr(sys, "last_value", None) or exits.failed()) is not None:
+                self._failure = failure.end_of(error)
         self._is_ending.set()
         writer.join(EXIT_SECONDS)

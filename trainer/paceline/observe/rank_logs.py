@@ -9,6 +9,7 @@ link `.process-R.OBSERVER` to its process ID, and names its log as the last of R
 
 import os
 import re
+from collections import deque
 from collections.abc import Iterable
 from itertools import count, takewhile
 from pathlib import Path
@@ -22,6 +23,7 @@ from paceline.telemetry.reported_samples import ReportedSamples
 from paceline.telemetry.reported_step import ReportedStep, ReportedWorker
 from paceline.transport.messages import Message
 from paceline_core.errors import SpecError
+from paceline_core.failures.states import End
 
 ATTEMPTS = "attempts"
 SEGMENT_BYTES = 4 << 20  # A segment ends with the record that reaches this size. A rank keeps its two newest.
@@ -40,6 +42,7 @@ class Record(Message, frozen=True):
     idle: IdleReport | None = None
     software: tuple[str, str, str] | None = None  # The device's name, the collective backend and torch's version.
     is_last: bool = False
+    end: End | None = None  # In the last record of a rank that fails.
 
 
 DECODER = msgspec.json.Decoder(Record)
@@ -119,6 +122,8 @@ class LogWriter:
         self._name = name
         self._segment = 0
         self._size = 0
+        self._unwritten = deque[bytes]()
+        self._is_within_record = False
         (folder / ATTEMPTS).mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
         while True:
             previous += 1
@@ -129,21 +134,27 @@ class LogWriter:
         (self._folder / name.segment(0)).touch(private_writing.FILE, exist_ok=False)
 
     def append(self, records: Iterable[Record]) -> None:
-        """Append records. The file is closed each time, because only then must NFS show them to other machines."""
-        for record in records:
-            if self._size >= SEGMENT_BYTES:
+        """Append records. After an error, the next call writes the rest before it takes any of its own."""
+        self._flush()
+        self._unwritten.extend(msgspec.json.encode(record) + b"\n" for record in records)
+        self._flush()
+
+    def _flush(self) -> None:
+        while self._unwritten:
+            if self._size >= SEGMENT_BYTES and not self._is_within_record:
                 (self._folder / self._name.segment(self._segment - 1)).unlink(missing_ok=True)
                 self._segment += 1
                 self._size = 0
-            data = msgspec.json.encode(record) + b"\n"
-            self._size += len(data)
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
             descriptor = os.open(self._folder / self._name.segment(self._segment), flags, private_writing.FILE)
             try:
-                while data:
-                    data = data[os.write(descriptor, data) :]
+                written = os.write(descriptor, self._unwritten[0])
+                self._size += written
+                if rest := self._unwritten.popleft()[written:]:
+                    self._unwritten.appendleft(rest)
+                self._is_within_record = bool(rest)
             finally:
-                os.close(descriptor)
+                os.close(descriptor)  # Only then must NFS show the data to other machines.
 
 
 class LogReader:
@@ -170,7 +181,7 @@ class LogReader:
             self._segment = max(self._segment + 1, oldest)
             self._offset = 0
         self.has_more = False
-        file = bounded_reading.opened(self._attempt, self.name.segment(self._segment))
+        file = bounded_reading.open_regular(self._attempt, self.name.segment(self._segment))
         if file is None:
             return []
         with file:

@@ -23,6 +23,7 @@ class Settings:
     samples_stacks: bool = True
     metrics_port: int | None = None
     program: str = ""  # The title of the report and the live page.
+    notes: str = ""  # The local file in which processes note the exceptions that end them.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that holds these settings."""

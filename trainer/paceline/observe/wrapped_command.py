@@ -24,6 +24,7 @@ class WrappedCommand:
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(words, env=environment, close_fds=False, preexec_fn=die_with_parent)  # noqa: PLW1509
+        self.interrupt = 0  # The latest SIGINT or SIGTERM that this process has received.
         self._witness: subprocess.Popen[bytes] | None = None
         self._handlers = {
             number: signal.signal(number, self._forward)
@@ -43,6 +44,8 @@ class WrappedCommand:
         return code
 
     def _forward(self, number: int, _: object) -> None:
+        if number in (signal.SIGINT, signal.SIGTERM):
+            self.interrupt = number
         if (witness := self._witness) is not None:
             with suppress(subprocess.TimeoutExpired):
                 witness.wait(WITNESS_SECONDS)

@@ -13,7 +13,6 @@ from paceline.backends.native.backend import SAVES_ITSELF
 from paceline.checkpoint.commit import NOT_SAVED
 from paceline.checkpoint.storage.location import CheckpointLocation
 from paceline.launcher.local.preflight import Request
-from paceline.launcher.local.replica import MEMORY_HINT
 from paceline.launcher.local.run import run
 from paceline.manifest import scripts
 from paceline.recovery.check_files import CheckPlan, KeptValue, Records
@@ -75,7 +74,7 @@ class QuietDisplay:
     def note(self, text: str) -> None:
         """Show a note, such as that of a replacement, but not the advice on how to resume an interrupted run."""
         if "--resume" not in text:
-            self._show(f"  {text.replace(MEMORY_HINT, '')}")
+            self._show(f"  {text}")
 
     def waits(self) -> None:
         """Show that the processes are starting."""

@@ -16,12 +16,14 @@ command starts loads this file, so it must import in old versions too.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib.util
 import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
 from importlib.abc import MetaPathFinder
@@ -200,6 +202,15 @@ def _with_observation(run: Run) -> Run:
     return exec_module
 
 
+def _note_exception(environment: dict[str, str]) -> None:
+    """Tell the observer of an uncaught exception, which Python has already printed."""
+    if (error := getattr(sys, "last_value", None)) is not None:
+        with suppress(Exception):
+            from paceline.observe import ends, settings
+
+            ends.note(error, settings.Settings.from_environment(environment))
+
+
 def _observed_rank() -> Any:
     return _observed[0] if _observed else None
 
@@ -350,5 +361,6 @@ if os.environ.get("PACELINE_ROLE") == "worker":
     sys.meta_path.insert(0, _Finder(ways))
 elif "PACELINE_OBSERVE" in os.environ and "PACELINE_ROLE" not in os.environ:
     ways = {TORCH: _with_observation}
+    atexit.register(_note_exception, dict(os.environ))
     sys.meta_path[:0] = _Finder(ways), _LibraryFinder({PIPELINE: _with_known_stage})
 _run_the_hidden_one()

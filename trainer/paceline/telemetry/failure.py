@@ -11,8 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from paceline._torch import thread_stacks
 from paceline.telemetry import json_text
 from paceline_core.errors import PeerLost
+from paceline_core.failures.states import TEXT_LENGTH, End
 
 # The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON. In a
 # pod with more than three containers it then also cuts the end, so the fields that decide a restart come first.
@@ -31,17 +33,40 @@ BROKEN = (
     "aborted",
 )
 TOO_LATE = ("timed out", "timing out", "timeout")
+STORE_ERRORS = ("DistStoreError", "DistNetworkError")
 
 
 def describe(error: BaseException) -> dict[str, str | bool]:
     """Return the failure file's fields for an error. `victim` is True if another process caused the failure."""
     text = "".join(traceback.format_exception(error))
+    end = end_of(error)
     return {
         "kind": type(error).__name__,
         "victim": isinstance(_behind(error), PeerLost) or broken_ring(error),
+        "line": end.line,
+        "lacked": end.lacked,
         "message": str(error)[:TEXT_LIMIT],
         "traceback": text[-TEXT_LIMIT:],
     }
+
+
+def end_of(error: BaseException) -> End:
+    """Return the end of a process that dies of this error, without the error's text, which can hold secrets."""
+    error = _behind(error)
+    calls = traceback.walk_tb(error.__traceback__)
+    frames = [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in calls]
+    line, call = thread_stacks.line_and_call(frames[::-1])
+    if isinstance(error, SystemExit):
+        return End(error.code if isinstance(error.code, int) else 1, line=line)
+    kind = type(error).__name__
+    text = f"{error} {error.__cause__}"
+    missed_peer = (kind in STORE_ERRORS and "EADDRINUSE" not in text) or "monitoredBarrier" in text
+    is_victim = missed_peer or broken_ring(error) or broken_ring(error.__cause__ or error.__context__ or error)
+    lacks_host = isinstance(error, MemoryError) or "can't allocate memory" in text
+    lacks_device = kind == "OutOfMemoryError" or "error: out of memory" in text
+    lacked = "host" if lacks_host else "device" if lacks_device else ""
+    lost_loader = "is killed by signal: Killed" in text
+    return End(1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader)
 
 
 def broken_ring(error: BaseException) -> bool:

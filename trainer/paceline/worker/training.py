@@ -149,7 +149,7 @@ class Training:
         self._has_ended = False
         self._warned_of_fork = False
         self._own = OwnProcess()
-        self._progress = ProgressWatch(launch, self.clock)
+        self._progress = ProgressWatch(launch, self.clock, telemetry.sampler.loaders)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
         actions = {f"/{profiling.PAGE}": self._profiler.answer}
         self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages, actions=actions)
@@ -257,6 +257,8 @@ class Training:
             self._gpu.check_visible()
             self._gpu.check_at_first_step()
             self._native = NativeBackend(self._context, timeout, process_counts.miscount(self.launch, rank, world_size))
+            if timeout:
+                self._progress.precede(timeout.total_seconds())
             self._joined(native=True)
         return self._native.torch_store()
 

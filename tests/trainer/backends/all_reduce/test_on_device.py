@@ -154,7 +154,7 @@ for _ in range(2 if paceline.rank() == 1 else 5):
 def test_worker_that_leaves_early_is_named_although_the_ring_stays_silent(run):
     outcome = run(LEAVES_EARLY, strategy="AllReduce", gradients={"timeoutSeconds": 20})
     assert outcome.code == 1
-    expected = r"worker-1 ended, and the others have waited for \d+ s; in a ring every worker must make the same number"
+    expected = r"worker-1 ended.*, while worker-0 waits.*; every worker must make the same number"
     assert re.search(expected, outcome.result["error"]["message"]), outcome.output
 
 

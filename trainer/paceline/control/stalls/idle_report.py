@@ -4,15 +4,14 @@ from typing import Annotated, Any
 
 import msgspec
 
+from paceline._torch import thread_stacks
 from paceline.control.stalls import stacks
 from paceline.control.stalls.stacks import Stacks
 from paceline.transport.messages import Message, parse
 from paceline_core.errors import ProtocolError
+from paceline_core.failures.states import Idle, Traffic
 
 MAX_NUMBER = 2**53
-MAX_GROUPS = 256
-GroupKey = Annotated[str, msgspec.Meta(max_length=200)]
-Issued = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
@@ -25,8 +24,13 @@ class IdleReport(Message, frozen=True, omit_defaults=False):
     waiting: bool | None  # It waits for other processes. None means unknown.
     native: bool = False  # Its script uses torch.distributed itself, or its ring waits on a device.
     frozen: bool = False  # No Python thread runs, because a call holds the GIL or the process is stopped.
-    # Issued on each of its NCCL groups, whose waits are invisible.
-    collectives: Annotated[dict[GroupKey, Issued], msgspec.Meta(max_length=MAX_GROUPS)] | None = None
+    traffic: Traffic | None = None
+    node: str = ""
+
+    def position(self) -> Idle:
+        """Return the evidence for an explanation."""
+        line, call = thread_stacks.line_and_call(self.stacks[0] if self.stacks else ())
+        return Idle(self.seconds, self.waiting, line, call, self.frozen, self.traffic)
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> "IdleReport":

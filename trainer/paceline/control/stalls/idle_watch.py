@@ -2,18 +2,24 @@
 
 import threading
 import time
-from itertools import islice
 
-from paceline._torch import collective_waits, thread_stacks
+from paceline._torch import collective_waits, flight_recorder, thread_stacks
+from paceline._torch.code_sites import Owner
 from paceline.control.stalls import own_stacks
-from paceline.control.stalls.idle_report import MAX_GROUPS, IdleReport
+from paceline.control.stalls.idle_report import IdleReport
+from paceline.telemetry.worker.loader_samples import LoaderSamples
 from paceline.telemetry.worker.phase_clock import PhaseClock
+from paceline_core.failures.states import Traffic
 
 
 class IdleWatch:
     """The idle time of one worker. Progress is a change of phase or a new collective, so an evaluation can count."""
 
-    def __init__(self, clock: PhaseClock, report_seconds: float) -> None:
+    def __init__(self, clock: PhaseClock, loaders: LoaderSamples, node: str, report_seconds: float) -> None:
+        self._loaders = loaders
+        self._node = node
+        self._traffic: Traffic | None = None
+        self._traffic_due = 0.0  # In idle seconds. Reading it is slow, so the intervals double.
         self._clock = clock
         self._report_seconds = report_seconds
         self._progress: object = None
@@ -28,6 +34,7 @@ class IdleWatch:
         if progress != self._progress:
             self._progress = progress
             self._progressed = self._moved = now
+            self._traffic_due = 0.0
             return 0.0, None
         idle = now - self._progressed
         threads = thread_stacks.of_all_threads()
@@ -38,14 +45,20 @@ class IdleWatch:
         if idle < self._report_seconds:
             return idle, None
         waiting = own_stacks.is_waiting(frames, has_hidden_waits)
-        issued = collective_waits.nccl_operation_counts()
+        if has_hidden_waits and idle >= self._traffic_due:
+            self._traffic = flight_recorder.read()
+            self._traffic_due = 2 * idle
         if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
             waiting = True
-        elif issued is not None and not waiting:  # With NCCL, any line that reads a tensor may be waiting.
+        elif any(function == thread_stacks.AWAITS_BATCH for _, _, function in frames):
+            waiting = False
+            sites = [site for site in reversed(self._loaders.stack()) if site.owner is Owner.USER]
+            threads[thread] = [(site.file, site.line, site.function) for site in sites] + frames
+        elif not waiting and any(map(collective_waits.is_on_device, collective_waits.groups())):
             waiting = None
-        counts = issued and dict(islice(issued.items(), MAX_GROUPS))
         stacks = own_stacks.select(threads, thread)
-        return idle, IdleReport(idle, now - self._moved, stacks, waiting, has_hidden_waits, collectives=counts)
+        still = now - self._moved
+        return idle, IdleReport(idle, still, stacks, waiting, has_hidden_waits, traffic=self._traffic, node=self._node)
 
 
 def thread_to_show(training_thread: int) -> int:

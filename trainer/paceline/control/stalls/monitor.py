@@ -15,11 +15,13 @@ from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind, Header
 from paceline_core import limits, stalls
 from paceline_core.errors import WorkerHung
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import Cause, End, Explanation
 from paceline_core.launch import Launch
-from paceline_core.number_ranges import ranges
 from paceline_core.status import StallStatus
 
 POLL_SECONDS = 0.5
+AFTERMATH_SECONDS = 120.0  # Unless a step follows, a stall explains the failures within this time after it.
 log = logging.getLogger("paceline")
 
 
@@ -42,9 +44,16 @@ class StallMonitor:
         self._lock = threading.Lock()
         self._reports: dict[int, tuple[Header, IdleReport]] = {}  # With the HELLO of the connection.
         self._to_replace: dict[tuple[int, int], str] = {}  # The reason, by worker and incarnation.
-        self._announced: tuple[int, ...] | None = None  # The hung workers of the current stall.
+        self._announced: Stall | None = None
+        self._seen = 0.0, 0  # The time and the training's version when a stall was last found.
         self._polled = 0.0
         self.current: StallStatus | None = None  # The stall's entry in /status.
+
+    @property
+    def explanation(self) -> Explanation | None:
+        """Return the explanation of the latest stall, unless that has passed or names no cause."""
+        stall = self._announced
+        return stall.explanation if stall and stall.explanation.cause != Cause.UNKNOWN else None
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Receive a worker's reports until it continues. Each answer says whether it must exit."""
@@ -70,7 +79,7 @@ class StallMonitor:
 
     def poll(self) -> None:
         """Update the verdict, and act on it."""
-        if not (self._reports or self.current) or time.monotonic() < self._polled + POLL_SECONDS:
+        if not (self._reports or self._announced) or time.monotonic() < self._polled + POLL_SECONDS:
             return
         self._polled = time.monotonic()
         present = self._membership.presence(0.0)[0]
@@ -80,9 +89,7 @@ class StallMonitor:
                 for worker, (hello, report) in self._reports.items()
                 if worker in present and hello.incarnation >= self._membership.incarnation(worker)
             }
-        limit = stalls.limit(statistics.median(self._measured.step_seconds() or [0.0]), self._timeout)
-        ended = self._membership.left if self._is_ring else ()
-        stall = verdict.find(reports, len(present), limit, self._membership.awaits_replacement(), ended)
+        stall = self._find(reports, present)
         self._announce(stall)
         reasons = {}
         if stall is not None and self._is_blocked(stall, len(present)):
@@ -90,22 +97,43 @@ class StallMonitor:
         elif stall is not None and self._replaces:
             for worker in stall.hung:
                 if reports[worker].still_seconds >= self._timeout and self._has_steps_left(worker, len(present)):
-                    alone = Stall((worker,), (), reports)
-                    reasons[worker, self._membership.incarnation(worker)] = self._timed_out(alone)
+                    reasons[worker, self._membership.incarnation(worker)] = self._timed_out(stall)
         with self._lock:
             self._to_replace = reasons
 
+    def _find(self, reports: dict[int, IdleReport], present: set[int]) -> Stall | None:
+        membership = self._membership
+        steps = self._measured.workers
+        workers = [
+            Process(rank, each.node, steps[rank].step or None, each.position()) for rank, each in reports.items()
+        ]
+        workers += [Process(rank) for rank in present - reports.keys()]
+        if self._is_ring:  # NCCL, unlike gloo, keeps waiting for a peer that has exited.
+            workers += [Process(rank, step=steps[rank].step or None, end=End(0)) for rank in membership.left]
+        step = statistics.median(self._measured.step_seconds() or [0.0])
+        is_at_rest = len(reports) == len(present) and not membership.awaits_replacement()
+        stall = verdict.find(workers, reports, stalls.limit(step, self._timeout), is_at_rest)
+        if stall is None and 0 < membership.script_timeout < self._timeout:  # torch will end those that wait sooner.
+            early = verdict.find(workers, reports, stalls.limit(step, membership.script_timeout), is_at_rest)
+            return early if early and early.waiting else None
+        return stall
+
     def _announce(self, stall: Stall | None) -> None:
-        hung = None if stall is None else stall.hung
-        if hung == self._announced:
-            return
-        self._announced = hung
+        """Log a new stall. Workers also stop reporting when they fail, which neither ends nor changes it."""
+        before = self._announced
+        time_seen, version = self._seen
+        has_passed = self._measured.version > version or self._polled > time_seen + AFTERMATH_SECONDS
         if stall is None:
             self.current = None
-            log.warning("the stall is over")
-        else:
-            self.current = StallStatus(f"{stall.headline()}: {stall.where()}", ranges(stall.hung))
-            log.warning("%s", stall.log_text())
+            if before is not None and has_passed:
+                self._announced = None
+                log.warning("the stall is over")
+        elif before is None or has_passed or stall.reports.keys() >= before.reports.keys():
+            self._announced = stall
+            self._seen = self._polled, self._measured.version
+            if self.current is None or stall.differs_from(before):
+                self.current = stall.status()
+                log.warning("%s", stall.log_text())
 
     def _is_blocked(self, stall: Stall, present: int) -> bool:
         """Return True if workers with hidden waits stand still, and one has been in a wait for the timeout."""

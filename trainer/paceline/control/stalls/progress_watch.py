@@ -17,6 +17,7 @@ from paceline.checkpoint.progress import ProgressReporter
 from paceline.control.own_process import OwnProcess
 from paceline.control.stalls import own_stacks, watchdog
 from paceline.control.stalls.idle_watch import IdleWatch, thread_to_show
+from paceline.telemetry.worker.loader_samples import LoaderSamples
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.transport.frames import to_json
 from paceline_core import stalls
@@ -37,14 +38,17 @@ class ProgressWatch:
     `stacks`.
     """
 
-    def __init__(self, launch: Launch, clock: PhaseClock) -> None:
+    def __init__(self, launch: Launch, clock: PhaseClock, loaders: LoaderSamples) -> None:
+        self._loaders = loaders
         self._launch = launch
         self._clock = clock
         self._training_thread = threading.get_ident()
         self._own = OwnProcess()
         self._stop = threading.Event()
         self._limit = stalls.limit(0.0, launch.step_limit)  # The least that the server may apply.
-        self._report_seconds = max(MIN_SAMPLE_SECONDS, self._limit / REPORTS_PER_LIMIT)
+        # A dump reads frames without the GIL, which can crash a process whose Python code is running. So the watchdog
+        # asks for one only after a silence that no busy machine explains.
+        self._frozen_seconds = max(MIN_FROZEN_SECONDS, self._limit / 2)
         self._is_native = False
         self._thread: threading.Thread | None = None
 
@@ -52,6 +56,14 @@ class ProgressWatch:
     def _has_hidden_waits(self) -> bool:
         """Return True if any call of torch may wait for other workers: in a script's collectives, or on a device."""
         return self._is_native or (self._launch.spec.ring and self._clock.is_on_device)
+
+    @property
+    def _report_seconds(self) -> float:
+        return max(MIN_SAMPLE_SECONDS, self._limit / REPORTS_PER_LIMIT)
+
+    def precede(self, timeout: float) -> None:
+        """Report early enough for a script whose own collectives time out after these seconds. Call this first."""
+        self._limit = min(self._limit, stalls.limit(0.0, timeout))
 
     def stacks(self) -> dict[str, Any]:
         """Return the body of a worker's /stacks."""
@@ -86,11 +98,8 @@ class ProgressWatch:
         read_end, write_end = os.pipe()
         os.set_blocking(write_end, False)
         faulthandler.register(watchdog.DUMP, write_end, all_threads=True)
-        # A dump reads frames without the GIL, which can crash a process whose Python code is running. So the watchdog
-        # asks for one only after a silence that no busy machine explains.
-        frozen_seconds = max(MIN_FROZEN_SECONDS, self._limit / 2)
         path = [str(Path(own_stacks.PACKAGE).parent), *map(str, sys.path)]
-        arguments = [os.getpid(), read_end, frozen_seconds, self._report_seconds, *path]
+        arguments = [os.getpid(), read_end, self._frozen_seconds, self._report_seconds, *path]
         try:
             return subprocess.Popen(
                 [sys.executable, "-I", "-S", watchdog.__file__, *map(str, arguments)],
@@ -126,7 +135,7 @@ class ProgressWatch:
         """Yield a line for the watchdog on each request. It ends with a report if the worker is idle."""
         # A signal to a thread's ID goes to that thread, and so does not interrupt a system call of the script.
         target = threading.get_native_id() if sys.platform == "linux" else os.getpid()
-        watch = IdleWatch(self._clock, self._limit / 2)
+        watch = IdleWatch(self._clock, self._loaders, self._launch.node, self._limit / 2)
         while True:
             thread = thread_to_show(self._training_thread)
             idle, report = watch.poll(thread, self._has_hidden_waits, ProgressReporter.last_advance)

@@ -1,12 +1,12 @@
 """A worker's Python stacks as bounded data and as text. They hold file names, lines and function names, no values."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import PurePath
 from typing import Any
 
 from paceline._torch.thread_stacks import Frame
 from paceline.terminal.text import printable
-from paceline_core.number_ranges import ranges
+from paceline_core.number_ranges import worker_names
 
 Stack = tuple[Frame, ...]  # Innermost first.
 Stacks = tuple[Stack, ...]  # The training thread's, then those of the script's other threads.
@@ -15,7 +15,6 @@ MAX_THREADS = 8
 MAX_FRAMES = 60
 FILE_LENGTH = 200
 FUNCTION_LENGTH = 100
-NAMES_LENGTH = 60
 MAX_LINE = 10**9
 NO_STACK = "no stack: the process does not respond"
 
@@ -41,24 +40,14 @@ def grouped(by_worker: Mapping[int, Stacks]) -> list[Group]:
     return sorted(groups.values(), key=lambda group: len(group[0]))
 
 
-def names(workers: Sequence[int]) -> str:
-    """Name workers in a bounded text, such as `worker-1` or `workers 0,2-7`."""
-    if len(workers) == 1:
-        return f"worker-{workers[0]}"
-    listed = ranges(workers)
-    if len(listed) > NAMES_LENGTH:
-        listed = f"{listed[:NAMES_LENGTH].rpartition(',')[0]},... ({len(workers)} in all)"
-    return f"workers {listed}"
-
-
 def lines(groups: Iterable[Group]) -> list[str]:
     """Format each group as Python formats a traceback."""
     text = []
     for workers, stacks in groups:
         if not stacks:
-            text.append(f"{names(workers)}: {NO_STACK}")
+            text.append(f"{worker_names(workers)}: {NO_STACK}")
         for index, stack in enumerate(stacks):
-            title = f"another thread of worker-{workers[0]}" if index else names(workers)
+            title = f"another thread of worker-{workers[0]}" if index else worker_names(workers)
             text.append(f"{title} (most recent call last):")
             text += [f'  File "{file}", line {line}, in {function}' for file, line, function in reversed(stack)]
     return text
@@ -68,5 +57,5 @@ def one_line(group: Group, length: int) -> str:
     """Format the training thread's innermost frames in at most `length` characters."""
     workers, stacks = group
     calls = [f"{function} ({PurePath(file).name}:{line})" for file, line, function in (stacks[0] if stacks else ())]
-    text = f"{names(workers)} in {' < '.join(calls)}" if calls else f"{names(workers)}: {NO_STACK}"
+    text = f"{worker_names(workers)} in {' < '.join(calls)}" if calls else f"{worker_names(workers)}: {NO_STACK}"
     return text if len(text) <= length else f"{text[: length - 3]}..."

@@ -53,9 +53,9 @@ class WatchdogLink:
         frames = self._dumped.get(thread, [])
         stacks = own_stacks.select(self._dumped, thread)
         # A process without a dump may be held by a debugger, so it does not count as standing still.
-        report = IdleReport(
-            idle + silence, silence if frames else 0.0, stacks, own_stacks.is_waiting(frames, native), native, True
-        )
+        waiting = own_stacks.is_waiting(frames, native)
+        still = silence if frames else 0.0
+        report = IdleReport(idle + silence, still, stacks, waiting, native, frozen=True, node=self._launch.node)
         self._send(to_json(report))
 
     def _dump(self) -> dict[int, list[Frame]]:

@@ -271,17 +271,24 @@ def summary(result: Mapping[str, Any]) -> list[str]:
     )
     lines += [entry["message"] for entry in result.get("quarantined") or ()]
     lines += [f"warning: {message}" for message in result.get("warnings", ())]
+    explanation = result.get("explanation")
+    lines += _findings(result) if "strategy" in result and not explanation else []
+    if result["weights_sha256"]:
+        lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")
+    page = f"{own_command()} report {shlex.quote(result['folder'])}"
+    lines.append(f"the run's files are in {result['folder']}; for an HTML report: {page}")
+    return [*lines, f"{result['result']}: {explanation['message']}"] if explanation else lines
+
+
+def _findings(result: Mapping[str, Any]) -> list[str]:
     findings = [answers.read_part(Finding, finding) for finding in result.get("findings", ())]
     verdict = answers.read_part(Verdict, result["verdict"]) if result["verdict"] else None
     found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
+    lines = []
     for statement, advice in found:
         lines += [statement, f"  {advice}"] if advice else [statement]
     if formatting.may_say_nobody(found, result["strategy"]) and result["result"] == "Succeeded":
         workers = result["workers"]
         rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
         lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))
-    if result["weights_sha256"]:
-        lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")
-    page = f"{own_command()} report {shlex.quote(result['folder'])}"
-    lines.append(f"the run's files are in {result['folder']}; for an HTML report: {page}")
     return lines

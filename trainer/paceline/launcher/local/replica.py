@@ -20,11 +20,11 @@ from paceline.telemetry import failure
 from paceline.terminal import standard_streams
 from paceline_core import restart_policy
 from paceline_core.errors import SpecError
+from paceline_core.failures.explanation import describe_exit
 
 TAIL_LINES = 15
 TAIL_BYTES = 256 << 10  # Only the tail is read, because a log can be gigabytes long.
 SIGNALLED = 128  # A shell exits with this plus the number of the signal that killed its command.
-MEMORY_HINT = " (out of memory?)"
 CHUNK = 64 << 10  # Bytes per read.
 # Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
@@ -63,7 +63,7 @@ class Replica:
         self.ended: float | None = None
         self.stopped_by_runner = False
         self.exit_is_harmless = False  # If set, the process needs no replacement, however it exits.
-        self._why_killed = ""
+        self.why_killed = ""
         self.log_problem: Exception | None = None
         self._shows = True
         self._log = BufferingLog(start.log, start.appends)
@@ -103,7 +103,7 @@ class Replica:
     def kill(self, why: str) -> None:
         """Kill the process group. The run handles this like a kill from outside, and reports `why` as the reason."""
         if self.code() is None:
-            self._why_killed = why
+            self.why_killed = why
             self._send(os.killpg, signal.SIGKILL)
 
     def drain(self, seconds: float) -> None:
@@ -132,15 +132,12 @@ class Replica:
             pass  # The process has exited.
 
     def _describe_exit(self) -> str:
-        if self._why_killed:
-            return self._why_killed
+        if self.why_killed:
+            return self.why_killed
         code = self.code() or 0
         if code == SIGNALLED + signal.SIGTERM:  # It handled SIGTERM by saving a checkpoint before exiting.
             code = -signal.SIGTERM
-        if code >= 0:
-            return f"exited with code {code}"
-        names = {known.value: known.name for known in signal.Signals}  # Most real-time signals have no name.
-        return f"was killed by signal {names.get(-code, -code)}" + (MEMORY_HINT if -code == signal.SIGKILL else "")
+        return describe_exit(code)
 
     def _last_output(self) -> str:
         """Return the last traceback in the log, or else the last lines."""

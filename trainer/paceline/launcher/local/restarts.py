@@ -36,10 +36,16 @@ from paceline.terminal.script_warnings import ScriptWarnings
 from paceline.terminal.text import own_command
 from paceline_core import restart_policy
 from paceline_core.errors import CheckpointDamaged, PacelineError
+from paceline_core.failures.states import Cause
 from paceline_core.goodput import Loss
 from paceline_core.restart_policy import NEEDS_REPLACEMENT
 
 LOGS = "logs"
+UNSEEN_CAUSES = (
+    Cause.HANG,
+    Cause.MISMATCH,
+    Cause.OUT_OF_MEMORY,
+)  # The failed process's own message does not show these.
 # The wording of torch's error.
 LOADER_LOST = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 
@@ -247,7 +253,14 @@ class RunHistory:
         origin = "the beginning, as there is no checkpoint yet" if step is None else f"the checkpoint of step {step}"
         origin = "the start of the script" if self.is_native and step is None else origin
         skipped = "".join(f"; skipped: {problem}" for problem in problems)
-        return f"{failure['replica']}: {failure['message']}. All processes restart from {origin} ({count}){skipped}"
+        why = f"{failure['replica']}: {failure['message']}"
+        if (
+            (found := failure.get("explanation"))
+            and found["cause"] in UNSEEN_CAUSES
+            and failure["kind"] != "WorkerHung"
+        ):
+            why = found["message"]
+        return f"{why}. All processes restart from {origin} ({count}){skipped}"
 
     def _skip_checkpoint(self) -> None:
         """Rule out this attempt's checkpoint. If the run began with it, the one before becomes its beginning."""

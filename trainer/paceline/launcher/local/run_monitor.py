@@ -15,7 +15,7 @@ from typing import Any
 from paceline.checkpoint.manifest import CheckpointTooNew
 from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.local.display import Display
-from paceline.launcher.local.failures import root_cause, runner_failure
+from paceline.launcher.local.failures import explanation_of, root_cause, runner_failure
 from paceline.launcher.local.machine_log import MachineLog
 from paceline.launcher.local.replica import Replica
 from paceline.launcher.local.restarts import RunHistory, killed, needs_replacement
@@ -264,7 +264,9 @@ class RunMonitor:
             if replica.code():
                 replica.drain(1)
         self._history.observe(self._last_status())
-        return root_cause(replicas, self._history.retries_errors)
+        status = self._last_status()
+        stall = {"explanation": (self._status or {}).get("explanation")}  # Only a live status has it.
+        return root_cause(replicas, self._history.retries_errors, status and status | stall)
 
     def _check_run(self) -> dict[str, Any] | None:
         replicas = self._processes.replicas
@@ -413,6 +415,7 @@ class RunMonitor:
             "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
             "warnings": self._history.warnings.messages(),
             "error": self._failure if result == "Failed" else None,
+            "explanation": explanation_of(self._failure) if self._failure and result == "Failed" else None,
             "replay_of": str(request.replay) if request.replay else None,
             "resumed_from": str(resumed) if resumed else None,
             "folder": str(request.folder),

@@ -20,11 +20,16 @@ def _goodput(value: Any) -> GoodputStatus | None:
         return None  # The run ended before its server reported goodput.
 
 
-class RunFailure(Answer):
+class Explained(Answer):
+    """The explanation of a crash or a hang."""
+
+    message: Annotated[str, AfterValidator(lambda text: printable(text, MAX_MESSAGE))] = ""
+
+
+class RunFailure(Explained):
     """The root cause of a failed run."""
 
     replica: Clean
-    message: Annotated[str, AfterValidator(lambda text: printable(text, MAX_MESSAGE))] = ""
     traceback: Annotated[str, AfterValidator(lambda text: printable_lines(text, TRACEBACK_LINES))] = ""
     victims: tuple[Clean, ...] = Field(default=(), max_length=MAX_WORKERS)
 
@@ -46,6 +51,7 @@ class RunResult(Answer):
     duration_seconds: NumberOrNone = None
     goodput: Annotated[GoodputStatus | None, PlainValidator(_goodput)] = None
     error: RunFailure | None = None
+    explanation: Explained | None = None
     restarts: tuple[RestartAnswer, ...] = ()
     weights_sha256: Clean | None = None
     weights_not_finite: Clean | None = None  # The name of a non-finite tensor.
@@ -61,6 +67,8 @@ class RunResult(Answer):
     @property
     def failure(self) -> str:
         """Return a one-line reason for the failure, or an empty string if the run did not fail."""
+        if self.explanation is not None:
+            return self.explanation.message
         return f"{self.error.replica}: {self.error.message}" if self.error else ""
 
 

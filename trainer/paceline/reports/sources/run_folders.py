@@ -174,11 +174,13 @@ class ObservedRun(Run):
         """Read the state of the latest attempt, which changes when the launcher restarts the job."""
         latest = self.of(self.root)
         status = latest.last_status() if (latest.folder / STATUS).exists() else None
+        result = latest.result() if status is not None or latest.folder != self.root else None
+        headline = (result and result.failure) or (status and status.stall and status.stall.message)
+        notices = [*([headline] if headline else []), *_observed(latest.folder).notices]
+        if result is not None:
+            return Snapshot(result.result, "; ".join(notices), status, result.goodput, ended=True)
         if status is None:
             return Snapshot("Starting", "no rank has been measured yet")
-        notices = [*([status.stall.message] if status.stall else []), *_observed(latest.folder).notices]
-        if (result := latest.result()) is not None:
-            return Snapshot(result.result, "; ".join(notices), status, result.goodput, ended=True)
         written = (latest.folder / STATUS).stat().st_mtime
         if time.time() - written > STALE_SECONDS:
             notices.insert(0, f"not updated since {time.ctime(written)}: the job or its analysis was stopped")

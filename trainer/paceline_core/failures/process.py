@@ -1,0 +1,48 @@
+"""The last known state of one process."""
+
+import signal
+from dataclasses import dataclass
+
+from paceline_core.failures.states import End, Idle, Traffic
+from paceline_core.memory import MemoryStatus
+
+
+@dataclass(frozen=True, eq=False)
+class Process:
+    """A worker or server, or a pod of them. Without `idle` and `end`, it may be making progress."""
+
+    rank: int | None  # None for a server.
+    node: str | None = None
+    step: int | None = None
+    idle: Idle | None = None
+    end: End | None = None
+    memory: MemoryStatus | None = None
+    report: str = ""  # A sentence about its end that names it, where the exception's text may be shown.
+
+    @property
+    def has_finished(self) -> bool:
+        """Return True if it has ended without a failure."""
+        return self.end is not None and self.end.code == 0 and not self.end.is_stopped
+
+    @property
+    def has_failed(self) -> bool:
+        """Return True if it is known to have failed, and was not stopped."""
+        return self.end is not None and bool(self.end.code) and not self.end.is_stopped
+
+    @property
+    def may_be_victim(self) -> bool:
+        """Return True if it lost a peer, or was aborted, as NCCL's watchdog does to a worker that waits."""
+        end = self.end or End()
+        return end.is_victim or (not end.error and end.code in (-signal.SIGABRT, 128 + signal.SIGABRT))
+
+    @property
+    def traffic(self) -> Traffic:
+        """Return what is known of its collectives."""
+        return (self.idle and self.idle.traffic) or (self.end and self.end.traffic) or Traffic({})
+
+    @property
+    def position(self) -> Idle | None:
+        """Return where it stands, or stood when it lost a peer."""
+        if self.end is not None and self.end.is_victim:
+            return Idle(self.idle.seconds if self.idle else 0.0, True, self.end.line, self.end.call)
+        return None if self.has_finished else self.idle

@@ -1,0 +1,84 @@
+"""The evidence about a failure, and the conclusion. These types are stored, so a new field needs a default."""
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from paceline_core.bounds import Count, Ranks
+
+MAX_GROUPS = 256
+MAX_RECENT = 32
+TEXT_LENGTH = 200
+Text = Annotated[str, Meta(max_length=TEXT_LENGTH)]
+
+
+class Cause(StrEnum):
+    """A kind of failure."""
+
+    EXCEPTION = auto()
+    SIGNAL = auto()
+    OUT_OF_MEMORY = auto()
+    EXIT = auto()  # Without an exception.
+    HANG = auto()
+    MISMATCH = auto()  # Of the workers' collectives.
+    UNKNOWN = auto()
+
+
+class Collective(NamedTuple):
+    """One collective. All members of its group must have the same `operation`, such as `all_reduce of 8 Float`."""
+
+    group: Text
+    number: Count
+    operation: Text
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The collectives of one worker. A group has the same key on all of its members."""
+
+    issued: Annotated[dict[Text, Count], Meta(max_length=MAX_GROUPS)]
+    # Only the flight recorder knows the rest: the groups with unfinished collectives, and "" for messages to peers.
+    unfinished: Annotated[tuple[Text, ...], Meta(max_length=MAX_GROUPS + 1)] | None = None
+    recent: Annotated[tuple[Collective, ...], Meta(max_length=MAX_RECENT)] = ()
+
+
+@dataclass(frozen=True)
+class Idle:
+    """The position of a worker that makes no progress."""
+
+    seconds: float
+    waiting: bool | None = None  # It waits for other workers. None means unknown.
+    line: str = ""
+    call: str = ""
+    is_silent: bool = False
+    traffic: Traffic | None = None
+
+
+@dataclass(frozen=True)
+class End:
+    """The end of a process."""
+
+    code: int | None = None  # Negative for a signal, and None if it is not known.
+    error: Text = ""  # The type of its exception.
+    line: Text = ""
+    call: Text = ""
+    is_victim: bool = False  # Its error says that it lost a peer, or waited too long for one.
+    is_stopped: bool = False  # Its launcher or scheduler ended it.
+    lacked: Text = ""  # The memory that it is known to have run out of: "host" or "device".
+    lost_loader: bool = False  # A process of its DataLoader was killed.
+    traffic: Traffic | None = None
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """The conclusion about a crash or a hang."""
+
+    cause: str  # A Cause, unless a newer trainer reported it.
+    message: str
+    workers: Ranks = ()  # At fault. It is empty if the evidence does not decide, or if a server is at fault.
+    victims: Ranks = ()
+    nodes: tuple[str, ...] = ()
+    step: Count | None = None  # The last one that the first of them is known to have finished.
+    line: str | None = None
