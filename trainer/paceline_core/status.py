@@ -18,6 +18,7 @@ from paceline_core.advice import Advice
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.findings import Finding
+from paceline_core.memory import MemoryStatus
 
 BOUNDED = Meta(max_length=MAX_NAMES)
 Findings = Annotated[tuple[Finding, ...], Meta(max_length=50)]  # The most costly first.
@@ -136,6 +137,7 @@ class WorkerStatus(Struct):
     total_steps: Count | None = None
     kept_step: Count | None = None  # The step at which a replacement can resume.
     loss_not_finite: LossNotFinite | None = None
+    memory: MemoryStatus | None = None  # It stays after the worker has died.
 
     @property
     def name(self) -> str:

@@ -151,6 +151,14 @@ def memory_use(device: torch.device) -> Mapping[str, int]:
     }
 
 
+def memory_peak_and_room(device: torch.device) -> tuple[int, int]:
+    """Return the most bytes that were allocated on an accelerator, and how many more would fit; zeros if unknown."""
+    if not (use := memory_use(device)) or not hasattr(module(device), "mem_get_info"):
+        return 0, 0
+    free, _ = module(device).mem_get_info(device)
+    return use["peak"], max(0, free + use["reserved"] - use["peak"])
+
+
 def allocator_retries(device: torch.device) -> int:
     """Return how often the allocator has had to free its cache to find memory."""
     statistics = getattr(module(device), "memory_stats", None) if has_streams(device) else None

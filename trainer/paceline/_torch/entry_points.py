@@ -64,6 +64,11 @@ def observe(name: str, begin: Begin | None, nested: bool = False) -> None:
     _slots[name].begin = begin
 
 
+def loader_pids(iterator: Any) -> tuple[int, ...]:
+    """Return the process IDs of a DataLoader's iterator, from `ITERATOR_RESET` on."""
+    return tuple(worker.pid for worker in getattr(iterator, "_workers", ()) if hasattr(worker, "pid"))
+
+
 def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callable[..., Any]:
     is_finalizing = sys.is_finalizing
 

@@ -1,10 +1,51 @@
 """Read the limits of this process's cgroups."""
 
 import os
+import re
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 ROOT = Path("/")
+SIZE = re.compile(r"^(?:(\w+):?[ \t]+)?(\d+)( kB)?$", re.MULTILINE)
+NO_LIMIT = 1 << 60  # Version 1 writes a larger number.
+# By controller: the files with the limit and the usage, and the prefix of the statistics that include subgroups.
+MEMORY_FILES = {
+    "": ("memory.max", "memory.current", ""),
+    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+}
+
+
+class MemoryLimits:
+    """The machine's memory, and those of this process's cgroups that limit it."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def room(self) -> int | None:
+        """Return the bytes until the nearest limit, if any is known. The page cache counts as free."""
+        rooms = [sizes(self._root / "proc/meminfo").get("MemAvailable")]
+        for folder, (limit_file, usage_file, prefix) in self._limited:
+            stat = sizes(folder / "memory.stat")
+            used = sizes(folder / usage_file)[""] - stat[f"{prefix}active_file"] - stat[f"{prefix}inactive_file"]
+            if limit := sizes(folder / limit_file)[""]:
+                rooms.append(max(0, limit - used))
+        return min((room for room in rooms if room is not None), default=None)
+
+    @cached_property
+    def _limited(self) -> list[tuple[Path, tuple[str, str, str]]]:
+        groups = ((folder, files) for name, files in MEMORY_FILES.items() for folder in _folders(self._root, name))
+        return [(folder, files) for folder, files in groups if 0 < sizes(folder / files[0])[""] < NO_LIMIT]
+
+
+def sizes(path: Path) -> Counter[str]:
+    """Return the bytes in a kernel's table by name, or none if it cannot be read. A bare number has an empty name."""
+    with suppress(OSError), path.open("rb", buffering=0) as file:  # Each further system call would wait for the GIL.
+        rows = SIZE.findall(file.read(1 << 14).decode(errors="replace"))
+        return Counter({name: int(number) * (1024 if unit else 1) for name, number, unit in rows})
+    return Counter()
 
 
 def cpus(root: Path = ROOT) -> int:
@@ -35,14 +76,19 @@ def values(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
 
 
 def _words(root: Path, controller: str, *names: str) -> Iterator[list[str]]:
+    for folder in _folders(root, controller):
+        try:
+            text = " ".join((folder / name).read_text() for name in names)
+        except OSError:
+            continue  # A container sees its own cgroup at the top.
+        yield text.split()
+
+
+def _folders(root: Path, controller: str) -> Iterator[Path]:
     try:
         entries = [line.split(":", 2) for line in (root / "proc/self/cgroup").read_text().splitlines()]
     except OSError:
         return
     for own in (Path(path.lstrip("/")) for _, controllers, path in entries if controller in controllers.split(",")):
         for folder in (own, *own.parents):
-            try:
-                text = " ".join((root / "sys/fs/cgroup" / controller / folder / name).read_text() for name in names)
-            except OSError:
-                continue  # A container sees its own cgroup at the top.
-            yield text.split()
+            yield root / "sys/fs/cgroup" / controller / folder

@@ -185,6 +185,18 @@ SLOWDOWN = Metric(
     "This cause's part of the delay, as a fraction of the recent step time; 0 unless it is a finding.",
     ("cause",),
 )
+LARGEST_MEMORY = Metric(
+    "paceline_server_worker_memory_bytes",
+    G,
+    "Most memory that any worker uses in its process, in its loaders, and at the peak on its device.",
+    ("part",),
+)
+MEMORY_LEFT = Metric(
+    "paceline_server_worker_memory_left_seconds",
+    G,
+    "Time until the first worker runs out of memory; present only while steady growth has a warning.",
+    ("worker", "part"),
+)
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
 REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients rejected.", ("worker", "reason"))
 PEERS_REJECTED = Metric(
@@ -341,6 +353,8 @@ SERVER = (
     SPREAD,
     STRAGGLER,
     SLOWDOWN,
+    LARGEST_MEMORY,
+    MEMORY_LEFT,
     APPLIED,
     REJECTED,
     PEERS_REJECTED,

@@ -9,6 +9,7 @@ from paceline.terminal.text import printable
 from paceline.transport.messages import Count, Finite, Message, Number
 from paceline_core.attribution import PHASES
 from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, Work, WorkerFacts
+from paceline_core.memory import MemoryStatus
 
 REASON_LENGTH = 100  # Characters.
 NODE_LENGTH = 253  # Characters, as in Kubernetes.
@@ -86,6 +87,7 @@ class ReportedWorker(Message, frozen=True):
     spawns_loaders: bool = False
     blind_spot: str = ""
     notes: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
+    memory: MemoryStatus | None = None
 
     def facts(self) -> WorkerFacts:
         """Return the facts, with short, printable texts."""
@@ -106,4 +108,5 @@ class ReportedWorker(Message, frozen=True):
             self.spawns_loaders,
             printable(self.blind_spot, REASON_LENGTH),
             tuple(printable(note, REASON_LENGTH) for note in self.notes),
+            self.memory,
         )

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from paceline_core.memory import MemoryStatus
+
 THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
 CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
 
@@ -98,6 +100,7 @@ class WorkerFacts:
     spawns_loaders: bool = False  # A DataLoader's processes would import the script again, instead of forking.
     blind_spot: str = ""  # Why its time cannot be compared with the others', such as waits that are not measured.
     notes: tuple[str, ...] = ()  # Sentences about its use of a device, which need no timing.
+    memory: MemoryStatus | None = None
     is_observed: bool = False  # By `paceline observe`, which has no settings that change a training.
     is_missing: bool = False  # It has reported nothing.
 

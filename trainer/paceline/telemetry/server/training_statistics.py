@@ -16,6 +16,7 @@ from paceline.telemetry.server.step_log import StepLog
 from paceline.telemetry.server.step_matching import AverageMatching, LockstepMatching, MatchedStep, Roster
 from paceline.telemetry.server.strategy_advice import StrategyAdvice
 from paceline.telemetry.server.time_accounting import TimeAccounting
+from paceline.telemetry.server.worker_memory import WorkerMemory
 from paceline.telemetry.server.worker_statistics import WorkerStatistics, new_workers
 from paceline.terminal import script_warnings
 from paceline_core.attribution import Lags, Round, Tally, by_arrival, by_wait
@@ -68,6 +69,7 @@ class TrainingStatistics:
         self._advice = StrategyAdvice(spec.mode, self._knobs)
         self._same_loss = SameLoss(spec.world_size)
         self._same_batches = SameBatches(spec.world_size)
+        self._memory = WorkerMemory(instruments)
         self.updated = 0.0  # When the last update was made (time.monotonic).
         self.stepped = 0.0  # When a worker last reported a step.
         self._last_round = 0.0
@@ -150,6 +152,8 @@ class TrainingStatistics:
             self._log.write(worker, rows)
             self.workers[worker].report(rows, reported, self._knobs.repeats)
             self._metrics.set(metrics.LAST_SEEN, time.time(), str(worker))
+            if facts is not None:
+                self._memory.add(worker, facts)
             if facts is not None and facts.repeats_batches:
                 self._same_loss.stop()
             for row in rows:
@@ -166,6 +170,11 @@ class TrainingStatistics:
         if is_export_due:
             self.diagnosis.export(time.time())
         self._history.report(worker, rows, reported)
+
+    def memory_warnings(self) -> list[str]:
+        """Return the warnings about growing memory so far, one for each onset. Their texts do not change."""
+        with self._lock:
+            return list(self._memory.warnings)
 
     def gathered(self) -> None:
         """Record a completed collective call."""
@@ -273,6 +282,7 @@ class TrainingStatistics:
         if total := self._roster.total_steps():
             self._metrics.set(metrics.PROGRESS, min(1.0, sum(stats.step for stats in self.workers.values()) / total))
         self._history.updated(self.version, self.lags.whole)
+        self._memory.export(self._roster.is_training)
         self._export_due = True
 
     def _copy(self, worker: int, lag: float) -> tuple[WorkerStatus, WorkerStatistics]:
@@ -283,5 +293,6 @@ class TrainingStatistics:
             lag_seconds=lags.lag[worker] / lags.rounds if lags.rounds else None,
             lag_share=min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
             last_arrivals=lags.last[worker],
+            memory=self._memory.latest.get(worker),
         )
         return entry, self.workers[worker].copy()

@@ -45,7 +45,9 @@ class Reporter:
         total_steps: int | None,
         describe: Callable[[], ReportedWorker],
         correction: TotalCorrection,
+        read_memory: Callable[[], bool | None] = lambda: False,  # It returns True if there is news.
     ) -> None:
+        self._read_memory = read_memory
         self._describe = describe
         self.period = PERIOD_SECONDS[level]
         self._declared_steps = total_steps
@@ -120,6 +122,8 @@ class Reporter:
             self._rows = self._rows[ready:]
             values = self._values
             self._values = {}
+        if rows and self._read_memory():  # Growth within one step is no leak.
+            self._details_due = 0.0
         return self._step_metrics.steps(rows), self._step_metrics.reported(values)
 
     def take_details(self, everything: bool) -> tuple[ReportedWorker | None, ReportedSamples | None]:

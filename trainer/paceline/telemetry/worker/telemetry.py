@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+import msgspec
 import torch
 
 from paceline._torch import device as devices
@@ -17,6 +18,7 @@ from paceline.telemetry.process_trace import ProcessTrace
 from paceline.telemetry.reported_step import ReportedWorker
 from paceline.telemetry.worker.injected_delay import InjectedDelay
 from paceline.telemetry.worker.machine_state import MachineState
+from paceline.telemetry.worker.memory_watch import MemoryWatch
 from paceline.telemetry.worker.phase_clock import PhaseClock
 from paceline.telemetry.worker.reporter import Reporter, TotalCorrection
 from paceline.telemetry.worker.sample_totals import SampleTotals
@@ -100,15 +102,17 @@ class WorkerTelemetry:
         step_metrics = StepMetrics(
             self.metrics, device, gradient_bytes, (self.sampler, SampleTotals(self.sample_limit))
         )
+        memory = MemoryWatch(device)
         return Reporter(
             step_metrics,
             self.metrics.level,
             total_steps,
-            partial(self._read_machine, device, step_metrics),
+            partial(self._read_machine, device, step_metrics, memory),
             self.total_correction,
+            lambda: memory.read(self.loaders.training.pids, time.monotonic()),
         )
 
-    def _read_machine(self, device: torch.device, step_metrics: StepMetrics) -> ReportedWorker:
+    def _read_machine(self, device: torch.device, step_metrics: StepMetrics, memory: MemoryWatch) -> ReportedWorker:
         passes = [row.step.backward_passes() for row in step_metrics.latest]
         exchanges = min((sum(wait >= EXCHANGE_SECONDS for wait in waits) for waits in passes), default=1)
         script = self.machine.script._replace(
@@ -120,7 +124,7 @@ class WorkerTelemetry:
         state = self.machine.read(device, script, self.loaders.training.spawns, self._notes(device) or ())
         if state.throttled is not None:
             self.metrics.set(metrics.THROTTLED, state.throttled)
-        return state
+        return msgspec.structs.replace(state, memory=memory.status)
 
     @fail_safe("the use of the device")
     def _notes(self, device: torch.device) -> tuple[str, ...]:

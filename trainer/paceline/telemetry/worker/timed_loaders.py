@@ -26,6 +26,7 @@ class Iteration:
     processes: int = 0
     is_persistent: bool = False
     spawns: bool = False
+    pids: tuple[int, ...] = ()
     state: LoaderState = LoaderState.RUNNING  # During its next draw.
     started_at: float = 0.0
     drawn_at: float = 0.0  # Of its latest batch that was not known to be for an evaluation.
@@ -76,6 +77,7 @@ class TimedLoaders:
     def _reset(self, arguments: tuple[Any, ...], _: Any) -> None:
         self._loaders.is_forking = False
         iteration = self._iteration(arguments[0])
+        iteration.pids = entry_points.loader_pids(arguments[0])
         iteration.started_at = self._clock.since
         iteration.drawn_at = 0.0
         if iteration.processes and iteration.state is LoaderState.RUNNING:

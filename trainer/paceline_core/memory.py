@@ -1,0 +1,160 @@
+"""Tell steady growth of a worker's memory from peaks, and describe it. Sizes are in bytes. This module is pure.
+
+A cache that is still filling looks like a leak. So growth is urgent only once it has taken a good share of the room.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta, Struct
+
+from paceline_core.bounds import Count
+
+POINTS = 8  # In each window.
+WINDOWS = 20  # Each is twice as long as the previous one. With a reading every 2 s, the last covers three months.
+LEAST_BYTES = 64e6
+LEAST_SHARE = 0.1  # Of a part's size. Less growth is reported only if it is urgent.
+URGENT_SHARE = 0.3  # Of the room that was left when the growth began.
+PAUSE_SHARE = 0.25  # Growth may pause for this share of its duration, as a process slows down near its limit.
+MAX_SHARERS = 16  # Workers that fill one limit together.
+KEPT_TENSORS = "look for tensors that are kept across steps, such as a loss without .item() or .detach()"
+COPIED_OBJECTS = "look for a cache in the dataset, or for large lists and dicts, which each loader process copies"
+PARTS = {
+    "process": ("the training process's memory", KEPT_TENSORS),
+    "loaders": ("the DataLoader processes' memory", COPIED_OBJECTS),
+    "device": ("the device's memory", KEPT_TENSORS),
+}
+UNITS = (("s", 1), ("min", 60), ("h", 3600))
+
+
+class Growth(Struct, frozen=True):
+    """The steady growth of one of `PARTS`."""
+
+    part: str
+    bytes_a_second: Count
+    seconds_left: Count  # Until the limit, which other workers may be filling too.
+    is_urgent: bool = False
+
+
+class MemoryStatus(Struct, frozen=True, omit_defaults=True):
+    """A worker's latest memory use. Memory that neither grows steadily nor is level has an unknown trend."""
+
+    process: Count = 0
+    loaders: Count = 0
+    device: Count = 0  # The allocator's peak, which does not depend on the moment within a step.
+    is_level: bool = False
+    is_device_level: bool = False
+    growth: Annotated[tuple[Growth, ...], Meta(max_length=8)] = ()
+
+    def growing(self, on_device: bool) -> list[Growth]:
+        """Return the growth on the device or else on the host, without any part of a newer release."""
+        return [each for each in self.growth if each.part in PARTS and (each.part == "device") == on_device]
+
+    def urgent(self) -> list[Growth]:
+        """Return the growth that deserves a warning."""
+        return [each for each in self.growth if each.part in PARTS and each.is_urgent]
+
+
+class Reading(NamedTuple):
+    """A part's size at one time, and the room until its limit."""
+
+    seconds: float
+    size: int
+    room: int
+
+
+class _Window:
+    """The latest points at one time scale. Each is the lowest of its readings, so that peaks do not count."""
+
+    def __init__(self) -> None:
+        self.points = deque[Reading](maxlen=POINTS)
+        self.added = 0
+        self._record = 0  # The largest size until the window's start. Growing back to it, as in each epoch, is no leak.
+
+    def add(self, point: Reading) -> None:
+        self.points.append(point)
+        self.added += 1
+        self._record = max(self._record, self.points[0].size)
+
+    def grows_steadily(self) -> bool:
+        points = list(self.points)
+        if points[-1].size < self._record + LEAST_BYTES:
+            return False
+        mean = (points[-1].size - points[0].size) * 2 / (POINTS - 1)
+        return all(mean / 2 <= new.size - old.size <= mean * 2 for old, new in zip(points, points[2:], strict=False))
+
+
+class Trend:
+    """The history of one part, in bounded space. Readings must have increasing times."""
+
+    def __init__(self, part: str) -> None:
+        self.growth: Growth | None = None
+        self.is_level = False
+        self._part = part
+        self._windows = [_Window() for _ in range(WINDOWS)]
+        self._onset: Reading | None = None
+        self._ends_at = 0.0
+
+    def add(self, reading: Reading) -> None:
+        """Add a reading, and update `growth` and `is_level`."""
+        point = reading
+        for window in self._windows:
+            window.add(point)
+            if window.added % 2:
+                break
+            point = min(window.points[-2], point, key=lambda each: each.size)
+        full = [window for window in self._windows if window.added >= POINTS]
+        if steady := [window.points for window in full if window.grows_steadily()]:
+            self._onset = min(self._onset or reading, steady[-1][0])
+            self._ends_at = reading.seconds + PAUSE_SHARE * (reading.seconds - self._onset.seconds)
+            self.growth = self._measure(self._onset, steady[0][0], steady[0][-1], reading.room)
+        elif reading.seconds > self._ends_at:
+            self._onset = None
+            self.growth = None
+        if full:  # The room also shows growth that is uneven, or outside the measured parts.
+            room = max(each.room for each in list(full[0].points)[-2:])
+            self.is_level = self.growth is None and room >= (1 - URGENT_SHARE) * full[-1].points[0].room
+
+    def _measure(self, onset: Reading, first: Reading, last: Reading, room: int) -> Growth | None:
+        rate = (last.size - first.size) / (last.seconds - first.seconds)
+        grown = max(1, last.size - onset.size)
+        taken = min(max(grown, onset.room - last.room), MAX_SHARERS * grown)
+        is_urgent = taken >= URGENT_SHARE * (taken + last.room) or (self.growth is not None and self.growth.is_urgent)
+        if not is_urgent and grown < LEAST_SHARE * last.size:
+            return None
+        return Growth(self._part, round(rate), round(room / (rate * taken / grown)), is_urgent)
+
+
+def most_urgent(workers: Iterable[tuple[int, MemoryStatus]]) -> tuple[int, Growth] | None:
+    """Return the rank and the urgent growth that reaches its limit first, if there is any."""
+    urgent = ((rank, growth) for rank, status in workers for growth in status.urgent())
+    return min(urgent, key=lambda each: each[1].seconds_left, default=None)
+
+
+def warning(rank: int, growth: Growth) -> str:
+    """Return the warning about urgent growth."""
+    subject, advice = PARTS[growth.part]
+    return f"worker-{rank} may run out of memory in {_time_left(growth)}: {subject} grows by {_rate(growth)}; {advice}"
+
+
+def after_kill(status: MemoryStatus | None, on_device: bool = False) -> str:
+    """Return a clause about why a worker with this last status ran out of the host's or the device's memory."""
+    status = status or MemoryStatus()
+    if growth := max(status.growing(on_device), key=lambda each: each.bytes_a_second, default=None):
+        subject, advice = PARTS[growth.part]
+        doubt = "" if growth.is_urgent else f", although the known limit was still {_time_left(growth)} away"
+        return f"{subject} grew steadily by {_rate(growth)}{doubt}; {advice}"
+    if status.is_device_level if on_device else status.is_level:
+        return "its memory use was level, which points to a single peak; ask for more memory, or use smaller batches"
+    return "it is not known whether its memory use grew steadily or had a single peak"
+
+
+def _rate(growth: Growth) -> str:
+    unit, seconds = next((each for each in UNITS if growth.bytes_a_second * each[1] >= 1e6), UNITS[-1])
+    return f"{growth.bytes_a_second * seconds / 1e6:,.1f} MB/{unit}"
+
+
+def _time_left(growth: Growth) -> str:
+    unit, seconds = next((each for each in UNITS if growth.seconds_left < 120 * each[1]), UNITS[-1])
+    return f"{growth.seconds_left / seconds:,.0f} {unit}"
