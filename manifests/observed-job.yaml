@@ -6,7 +6,7 @@ metadata:
 spec:
   accessModes: [ReadWriteMany]
   resources:
-    requests: {storage: 1Gi}
+    requests: {storage: 1Gi} # Each attempt takes up to 8 MiB for a rank.
 ---
 apiVersion: v1
 kind: Service

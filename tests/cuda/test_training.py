@@ -39,6 +39,12 @@ def test_disturbed_training_equals_its_control(tmp_path, control, row, fault):
     assert "paceline warning" not in job.output
 
 
+def test_hanging_worker_is_named_after_the_watchdog_has_aborted_its_victim(tmp_path):
+    job = train(tmp_path, "loop plain hang", runPolicy={"backoffLimit": 0})
+    found = job.result["explanation"]
+    assert (found["cause"], found["workers"], found["victims"]) == ("hang", [1], [0]), job.output
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_strategy_trains_towards_the_control_and_replays_exactly(tmp_path, control, strategy):

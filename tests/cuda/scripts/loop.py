@@ -1,6 +1,8 @@
 """A plain loop with pinned batches, whole or sharded. The global batch is the same for any number of GPUs."""
 
 import os
+import time
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -35,7 +37,7 @@ def shard(model):
 def train():
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     if IS_PLAIN or IS_SHARDED:
-        dist.init_process_group("nccl")
+        dist.init_process_group("nccl", timeout=timedelta(seconds=12) if "hang" in WORDS else None)
     rank, size = (dist.get_rank(), dist.get_world_size()) if IS_PLAIN else (paceline.rank(), paceline.world_size())
     torch.manual_seed(0)
     tokens = torch.randint(20, (STEPS * GLOBAL_BATCH, 3))
@@ -65,6 +67,7 @@ def train():
     for step, (x, y) in () if "untrained" in WORDS else batches:
         if (step, rank) == (14, 1):
             disturb()
+            time.sleep(600 if "hang" in WORDS else 0)
             assert "raise" not in WORDS, "the script's own error"
         optimizer.zero_grad()
         with torch.autocast("cuda", enabled="fp16" in WORDS):
