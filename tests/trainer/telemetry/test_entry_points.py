@@ -92,4 +92,4 @@ def test_states_of_a_persistent_loader_are_in_the_data_phase(telemetry, method):
         next(batches), next(batches)
         assert seen[-3:] == [("data", first), ("data", first), ("data", LoaderState.RUNNING)]
     facts = telemetry.loaders.training
-    assert (facts.processes, facts.is_persistent, facts.spawns) == (1, True, method == "spawn")
+    assert (facts.processes, facts.is_persistent) == (1, True)

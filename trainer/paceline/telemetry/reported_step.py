@@ -84,7 +84,6 @@ class ReportedWorker(Message, frozen=True):
     script: tuple[bool, bool, bool, bool, Count, bool, Count, Count] = ScriptSetup()
     slowest_server: Count | None = None
     free_cpus: Annotated[float, msgspec.Meta(ge=0, le=1 << 31)] | None = None
-    spawns_loaders: bool = False
     blind_spot: str = ""
     notes: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
     memory: MemoryStatus | None = None
@@ -105,7 +104,6 @@ class ReportedWorker(Message, frozen=True):
             ScriptSetup(*self.script),
             self.slowest_server,
             self.free_cpus,
-            self.spawns_loaders,
             printable(self.blind_spot, REASON_LENGTH),
             tuple(printable(note, REASON_LENGTH) for note in self.notes),
             self.memory,

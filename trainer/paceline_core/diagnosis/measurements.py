@@ -97,7 +97,6 @@ class WorkerFacts:
     script: ScriptSetup = field(default_factory=ScriptSetup)
     slowest_server: int | None = None
     free_cpus: float | None = None  # How many of the CPUs that it may use were idle recently.
-    spawns_loaders: bool = False  # A DataLoader's processes would import the script again, instead of forking.
     blind_spot: str = ""  # Why its time cannot be compared with the others', such as waits that are not measured.
     notes: tuple[str, ...] = ()  # Sentences about its use of a device, which need no timing.
     memory: MemoryStatus | None = None

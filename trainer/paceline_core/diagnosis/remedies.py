@@ -110,13 +110,7 @@ TABLE = (
     ),
     Remedy(
         Cause.DATA,
-        "Set the DataLoader's num_workers={0.loaders} and persistent_workers=True, because its processes start slowly.",
-        lambda seen: seen.facts.spawns_loaders and _loaders_help(Activity.FETCHING)(seen),
-        lambda seen: seen.loading_gain,
-    ),
-    Remedy(
-        Cause.DATA,
-        "Set the DataLoader's num_workers={0.loaders}, so that it loads the next batches during the step.",
+        "Set the DataLoader's num_workers={0.loaders} and persistent_workers=True, so that it loads during the step.",
         _loaders_help(Activity.FETCHING),
         lambda seen: seen.loading_gain,
     ),

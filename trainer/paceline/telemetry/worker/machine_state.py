@@ -67,13 +67,11 @@ class MachineState:
         if self._thread is None:
             self._thread = threading.get_native_id(), torch.get_num_threads()
 
-    def read(
-        self, device: torch.device, script: ScriptSetup, spawns_loaders: bool, notes: tuple[str, ...]
-    ) -> ReportedWorker:
+    def read(self, device: torch.device, script: ScriptSetup, notes: tuple[str, ...]) -> ReportedWorker:
         """Return the current state. A value that this machine does not offer is left out."""
         clock, limits = gpu_state(device)
         server = statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None
-        more = self.repeats_batches, self._cpu_use(device), script, server, self._free_cpus(), spawns_loaders
+        more = self.repeats_batches, self._cpu_use(device), script, server, self._free_cpus()
         return ReportedWorker(
             self._node, self._stage or 0, self._throttled(), clock, limits, *more, self._blind_spot(), notes
         )

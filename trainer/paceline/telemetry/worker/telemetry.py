@@ -121,7 +121,7 @@ class WorkerTelemetry:
             backward_passes=max(map(len, passes), default=1),
             exchanges=1 if self.clock.reduces_in_backward else exchanges,
         )
-        state = self.machine.read(device, script, self.loaders.training.spawns, self._notes(device) or ())
+        state = self.machine.read(device, script, self._notes(device) or ())
         if state.throttled is not None:
             self.metrics.set(metrics.THROTTLED, state.throttled)
         return msgspec.structs.replace(state, memory=memory.status)

@@ -1,6 +1,5 @@
 """Time a script's DataLoaders, and tell training from evaluation."""
 
-import multiprocessing
 import time
 from dataclasses import dataclass
 from functools import partial
@@ -25,7 +24,6 @@ class Iteration:
 
     processes: int = 0
     is_persistent: bool = False
-    spawns: bool = False
     pids: tuple[int, ...] = ()
     state: LoaderState = LoaderState.RUNNING  # During its next draw.
     started_at: float = 0.0
@@ -65,9 +63,7 @@ class TimedLoaders:
     @fail_safe("the loader's processes")
     def _created(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         iterator, loader, *_ = *arguments, *keywords.values()
-        context = loader.multiprocessing_context or multiprocessing
-        method = context.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
-        iteration = Iteration(int(loader.num_workers), bool(loader.persistent_workers), method != "fork")
+        iteration = Iteration(int(loader.num_workers), bool(loader.persistent_workers))
         self._iterations[iterator] = iteration
         self._loaders.is_forking = iteration.processes > 0
         if iteration.processes and self._clock.is_training_thread():
