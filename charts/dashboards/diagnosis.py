@@ -296,6 +296,14 @@ MORE = (
         Target(total(of("paceline_worker_retries_total"), "reason"), "{{reason}}"),
         presence=Presence.TROUBLE,
     ),
+    lines(
+        "Memory of the largest worker",
+        "Most memory that any worker uses in its process, in its loaders, and at the peak on its device. Shared pages "
+        "and the page cache do not count.",
+        "bytes",
+        Target(f"max by (part) ({of('paceline_server_worker_memory_bytes')})", "{{part}}"),
+        runbook="PacelineMemoryGrowing",
+    ),
     stat(
         "Mode and level",
         "Training mode and metrics level. Unless observability.level is set, the level is Detailed up to 256 "

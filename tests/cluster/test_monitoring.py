@@ -263,6 +263,34 @@ def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watche
     wait_for(lambda: seen("paceline_server_straggler_cost_ratio", "worker") & {"2", "3"}, "the straggler")
 
 
+LEAKS = """
+import time, torch, paceline
+model = torch.nn.Linear(2, 500)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.0))
+outputs = []
+while True:
+    outputs.append(model(torch.ones(1000, 2)))  # 2 MB
+    outputs[-1].sum().backward()
+    optimizer.step()
+    time.sleep(0.1)
+"""
+
+
+def test_leak_is_announced_and_explains_the_kill(watched: Watched, trainings: Trainings) -> None:
+    watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
+    manifest = training("leaks", ["python", "-c", LEAKS], strategy="AllReduce", backoffLimit=0)
+    container_of(manifest)["resources"] = {"limits": {"memory": "1Gi"}}
+    trainings.apply(manifest)
+    query = 'paceline_server_worker_memory_left_seconds{training="leaks",worker="0",part="process"} > 0'
+    wait_for(lambda: watched.api.ask(query), "the growth", 300)
+    assert trainings.status("leaks")["phase"] == "Running"
+    assert trainings.wait("leaks")["reason"] == "OutOfMemory"
+    described = " ".join(trainings.kubectl("describe", "dt", "leaks").split())
+    assert "worker-0 may run out of memory in" in described
+    assert "was killed: the training process's memory grew steadily by" in described
+    assert "more memory" not in described
+
+
 def test_prometheus_logs_no_permission_errors(watched: Watched) -> None:
     assert "forbidden" not in kubectl("logs", "-n", monitoring.NAMESPACE, monitoring.NAME)
 

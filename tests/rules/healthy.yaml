@@ -111,6 +111,7 @@ tests:
       - {eval_time: 172m, alertname: PacelineOuterGainHigh, exp_alerts: []}
       - {eval_time: 174m, alertname: PacelineOuterGainHigh, exp_alerts: []}
       - {eval_time: 200m, alertname: PacelineOuterGainHigh, exp_alerts: []}
+      - {eval_time: 30m, alertname: PacelineMemoryGrowing, exp_alerts: []}
       - {eval_time: 30m, alertname: PacelineTrainingSlowed, exp_alerts: []}
       - {eval_time: 3m, alertname: PacelineServerSaturated, exp_alerts: []}
       - {eval_time: 30m, alertname: PacelineServerSaturated, exp_alerts: []}

@@ -388,6 +388,19 @@ groups:
             all, lower parameterServer.localSteps.outer.momentum, or raise localSteps.steps.
           runbook_url: docs/runbooks/PacelineOuterGainHigh.md
 
+      - alert: PacelineMemoryGrowing
+        # The trainer has already waited for steady growth. The first worker may change, so it is not a label.
+        expr: |
+          min by (namespace, training) (min_over_time(paceline_server_worker_memory_left_seconds[2m]))
+          and on (namespace, training) training:paceline_active:group
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A worker of {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} may run out of memory in
+            {{ $value | humanizeDuration }}.
+          description: Its memory grows steadily. A higher limit only delays the failure, so look for a leak.
+          runbook_url: docs/runbooks/PacelineMemoryGrowing.md
+
       - alert: PacelineServerSaturated
         # Only servers with embedding tables have pulls.
         expr: |

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
+from paceline_core.memory import MemoryStatus
 from paceline_core.results_policy import Outcome
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.observe import Pod, Trouble
@@ -49,6 +50,7 @@ class Observed:
     linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
     is_linking: bool = False  # For a few seconds: some entrypoints have yet to be asked about their processes.
     last_seen: Sequence[Pod] = ()  # Shard 0 or the coordinator of this attempt, even if that pod is gone.
+    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank, as last reported in this attempt.
 
     @property
     def scales(self) -> bool:
@@ -67,6 +69,11 @@ class Observed:
     def current(self) -> list[Pod]:
         """Return the pods of the current attempt."""
         return [p for p in self.pods if p.attempt == self.state.attempt]
+
+    def ranks_of(self, pod: Pod) -> range:
+        """Return the ranks of a pod's workers."""
+        processes = self.spec.workers.processes if pod.is_worker else 0
+        return range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
 
     def is_transferring(self, pod: Pod) -> bool:
         """Return True if the pod restores or stores its results, or holds them for the client."""

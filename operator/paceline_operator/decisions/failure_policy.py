@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
+from paceline_core.memory import MemoryStatus
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions import bad_nodes, in_place, pod_failures, slow_starts
@@ -57,19 +58,21 @@ def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, Failu
     """
     done = observed.done_workers
     trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
-    causes = (
-        (p, pod_failures.cause(p) or _unreachable(observed, p) or in_place.timed_out(observed, p)) for p in trained
-    )
+    causes = ((p, _cause(observed, p) or _unreachable(observed, p) or in_place.timed_out(observed, p)) for p in trained)
     return [(p, cause) for p, cause in causes if cause]
+
+
+def _cause(observed: Observed, pod: Pod) -> FailureCause | None:
+    has_trained = pod.phase == "Failed" and (observed.state.joined or observed.memory)
+    ranks = observed.ranks_of(pod) if has_trained else ()
+    return pod_failures.cause(pod, [observed.memory.get(rank, MemoryStatus()) for rank in ranks])
 
 
 def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
     """Return a failure cause for a worker that the training has lost although its pod still runs, or None."""
     if not observed.lost or not pod.is_worker or pod.incarnation is None:
         return None
-    processes = observed.spec.workers.processes
-    numbers = range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
-    if all(observed.lost.get(n) != pod.incarnation for n in numbers):
+    if all(observed.lost.get(n) != pod.incarnation for n in observed.ranks_of(pod)):
         return None
     why = "its node may be down or unreachable"
     return FailureCause(

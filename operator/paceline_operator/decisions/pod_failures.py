@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
+from paceline_core.memory import MemoryStatus, after_kill
 from paceline_core.restart_policy import (
     ABORTED,
     BATCH_NEEDED,
@@ -22,6 +23,7 @@ HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the wo
 SLOW_START = "SlowStart"
 RESTART_TIMED_OUT = "RestartTimedOut"
 STRAGGLER_REPLACED = "StragglerReplaced"
+TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
 PYTHON_FAILED = (1, 2)  # Exit codes after an exception, and for a missing script.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
 # The last line of a traceback, or of Python's report of a script that it cannot parse or open.
@@ -62,8 +64,11 @@ class FailureCause:
     self_reported: bool = False  # The program exited by itself and reported why.
 
 
-def cause(pod: Pod) -> FailureCause | None:
-    """Return why this pod failed or is terminating, or None if it is healthy."""
+def cause(pod: Pod, memory: Sequence[MemoryStatus] = ()) -> FailureCause | None:
+    """Return why this pod failed or is terminating, or None if it is healthy.
+
+    `memory` has the last status of each of its workers, if they have begun to train.
+    """
     if pod.stopped and pod.disruption is not None:
         return FailureCause(pod.disruption.reason, f"{pod.replica}: {pod.disruption.message}", counted=False)
     if pod.phase != "Failed":
@@ -74,17 +79,14 @@ def cause(pod: Pod) -> FailureCause | None:
     if pod.end is None or pod.end.code == -1:
         words = f"{pod.end.reason} {pod.end.message}".strip() if pod.end else "no container has terminated"
         return FailureCause("PodFailed", f"{pod.replica}: {words}", counted=not pod.stopped)
-    return _exited(pod, pod.end)
+    return _exited(pod, pod.end, memory)
 
 
-def _exited(pod: Pod, end: End) -> FailureCause:
+def _exited(pod: Pod, end: End, memory: Sequence[MemoryStatus]) -> FailureCause:
     source = f"{pod.replica}'s init container {end.container}" if end.container else pod.replica
     if end.reason == "OOMKilled":
-        return FailureCause(
-            "OutOfMemory",
-            f"{source} exceeded its container's memory limit and was killed: raise resources.limits.memory, or reduce "
-            "the batch size",
-        )
+        why = _memory_trend(memory, on_device=False) if memory and not end.container else TOO_SMALL
+        return FailureCause("OutOfMemory", f"{source} exceeded its container's memory limit and was killed: {why}")
     if end.reason in ("StartError", "ContainerCannotRun"):
         return FailureCause("StartError", f"{source} could not be started: {end.message[-SHOWN:]}")
     if pod.stopped:
@@ -108,6 +110,8 @@ def _exited(pod: Pod, end: End) -> FailureCause:
         if kind == DECLARED_LOST:
             why = "it was disconnected for so long that the other workers continued without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted)
+        if kind == "OutOfMemoryError" and memory:
+            message = f"{message.rstrip('.')}; {_memory_trend(memory, on_device=True)}"
         return FailureCause(
             "ScriptFailed",
             f"{pod.replica} failed: {kind}: {message}",
@@ -121,6 +125,12 @@ def _exited(pod: Pod, end: End) -> FailureCause:
     quoted = f": {exceptions[-1][:SHOWN].strip().rstrip('.')}" if exceptions else ""
     message = f"{pod.replica} ended with exit code {end.code}{quoted}"
     return FailureCause("ExitCode", message, victim=end.code == ABORTED)
+
+
+def _memory_trend(workers: Sequence[MemoryStatus], on_device: bool) -> str:
+    """Explain by the worker that grew fastest, because a pod's processes share its limit."""
+    fastest = max(workers, key=lambda worker: sum(growth.bytes_a_second for growth in worker.growing(on_device)))
+    return after_kill(fastest, on_device)
 
 
 def has_device_error(pod: Pod) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from paceline_core import metric_series, restart_policy, results_policy
+from paceline_core import memory, metric_series, restart_policy, results_policy
 from paceline_core.diagnosis.findings import Cause
 from paceline_core.status import BriefFinding, Verdict
 from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, results_condition, resumption
@@ -21,6 +21,7 @@ Fact = tuple[bool | None, str, str]  # (condition is true or None if that is unk
 STRAGGLING = "Straggling"
 ADVICE = "Advice"
 QUARANTINED = "Quarantined"
+MEMORY_GROWING = "MemoryGrowing"
 CONDITIONS = (
     "Ready",
     "Progressing",
@@ -29,6 +30,7 @@ CONDITIONS = (
     QUARANTINED,
     checkpoint_condition.TYPE,  # Only with spec.checkpoint.
     gpu_condition.TYPE,  # Only while it holds.
+    MEMORY_GROWING,  # Only while it holds.
     results_policy.CONDITION,  # Only with spec.results.
     "Suspended",
     "Succeeded",
@@ -73,6 +75,8 @@ def status(
         facts[checkpoint_condition.TYPE] = checkpoint_condition.decide(report, before, volume_warning)
     if observed.spec.workers.has_devices and (unused := gpu_condition.decide(progress, before)):
         facts[gpu_condition.TYPE] = unused
+    if growing := _memory_growing(decision.state, progress, before):
+        facts[MEMORY_GROWING] = growing
     if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
         facts[results_policy.CONDITION] = results
     return {
@@ -158,6 +162,16 @@ def _advice(state: PersistedState, progress: TrainingProgress | None, before: Ob
         "FasterStrategy",
         f"{advice.strategy} would process {advice.times:.1f} times as many batches per second",
     )
+
+
+def _memory_growing(state: PersistedState, progress: TrainingProgress | None, before: Object) -> Fact | None:
+    """Return the MemoryGrowing condition, or None if it does not hold."""
+    if state.result is not None or state.suspended or state.broken is not None:
+        return None
+    if progress is None:
+        return _previous_condition(MEMORY_GROWING, state, before)
+    first = memory.most_urgent(each for each in progress.memory.items() if each[0] not in progress.done)
+    return None if first is None else (True, MEMORY_GROWING, memory.warning(*first))
 
 
 def _previous_condition(name: str, state: PersistedState, before: Object) -> Fact | None:

@@ -16,6 +16,7 @@ from paceline_core.advice import Advice
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location, names
 from paceline_core.goodput import Loss
+from paceline_core.memory import MemoryStatus
 from paceline_core.number_ranges import numbers
 from paceline_core.status import (
     BriefFinding,
@@ -78,6 +79,7 @@ class TrainingProgress:
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
     findings: tuple[BriefFinding, ...] = ()  # Older trainers report none.
     skipped_updates: int = 0  # In this attempt. Older trainers report none.
+    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank. Older trainers report none.
 
     @property
     def slowest_rank(self) -> int | None:
@@ -114,6 +116,7 @@ class TrainingProgress:
             lost={w.worker: w.lost.incarnation for w in workers if w.lost and w.lost.seconds >= LOST_SECONDS},
             stall=_text(stall.message, STALL_LENGTH) or None,
             hung=_ranks(stall.hung, len(workers)),
+            memory={w.worker: w.memory for w in workers if w.memory},
         )
 
     @classmethod

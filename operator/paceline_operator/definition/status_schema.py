@@ -31,8 +31,8 @@ def _state() -> dict[str, Schema]:
         type=_of(
             "string",
             "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
-            "GpuUnused (only while true), ResultsSaved (only with spec.results), Suspended, Succeeded, Failed, "
-            "Finished or Stalled (only once failed).",
+            "GpuUnused and MemoryGrowing (only while true), ResultsSaved (only with spec.results), Suspended, "
+            "Succeeded, Failed, Finished or Stalled (only once failed).",
         ),
         status=_of("string", "True, False or Unknown."),
         observedGeneration=_of("integer", "The metadata.generation that this condition is based on."),

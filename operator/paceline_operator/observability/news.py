@@ -36,6 +36,8 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Warning", reason, message
     if (unused := gpu_condition.message(after)) and not gpu_condition.message(before):
         yield "Warning", gpu_condition.REASON, unused
+    if (growing := _condition(after, status.MEMORY_GROWING)) and not _condition(before, status.MEMORY_GROWING):
+        yield "Warning", growing["reason"], growing["message"]
     results = _condition(after, results_policy.CONDITION)
     is_new = results.get("reason") != _condition(before, results_policy.CONDITION).get("reason")
     if results and results["status"] != "True" and is_new:
