@@ -124,7 +124,7 @@ def test_slow_server_exit_is_shown_in_status() -> None:
         assert condition(new_status, "Progressing")["status"] == "True"
 
 
-def test_joined_flag_is_persisted_for_the_attempt() -> None:
+def test_operator_remembers_that_workers_joined_until_the_next_restart() -> None:
     scene = Scene().running()
     joined = replace(scene.observed, joined=True)
     assert decide(joined).state.joined

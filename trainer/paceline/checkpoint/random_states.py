@@ -67,7 +67,11 @@ def _device_states(device: torch.device) -> list[torch.Tensor]:
 
 
 def _set_device_states(device: torch.device, states: Sequence[torch.Tensor], used: int | None) -> None:
-    """Set each device's state. The current one gets that of the device that was `used`, perhaps by another worker."""
+    """Restore each device's random generator.
+
+    `used` is the index of the device that the saving worker trained on. This worker may train on another index, so its
+    current device gets that state.
+    """
     module = devices.module(device)
     if not module.is_available():
         return

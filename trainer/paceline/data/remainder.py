@@ -22,9 +22,10 @@ class Division:
 
 @dataclass(frozen=True)
 class Remainder:
-    """The items of an epoch's order from index `base` on, preceded by the `missed` indices in ascending order.
+    """The part of an epoch that has not been trained on yet.
 
-    If `uneven` is set, the indices refer to the items that remain in it.
+    It starts with the `missed` indices, in ascending order, which were handed out but not trained on. Every index from
+    `base` on follows. Indices count in the epoch's order or, if `uneven` is set, in the items that it leaves.
     """
 
     base: int = 0

@@ -4,6 +4,7 @@
 A field's name on the wire is part of `frames.WIRE_VERSION`, so a renamed field declares its old name.
 """
 
+import reprlib
 import sys
 from typing import Annotated, Any, TypeVar
 
@@ -65,7 +66,7 @@ def plain(message: object) -> Any:
 def _number(_: type, value: Any) -> Number:
     if type(value) is float or value in ("nan", "inf", "-inf") or (type(value) is int and abs(value) < 1e308):
         return Number(value)
-    raise ValueError("expected a number")
+    raise ValueError(f"expected a number, but got {reprlib.repr(value)}")
 
 
 def _scalar(value: object) -> object:

@@ -86,8 +86,9 @@ def decode_push(data: Buffer, banks: Sequence[Bank], servers: int) -> RowPush:
     tables = sum(len(bank.tables) for bank in banks)
     ids, start = _ids(data, banks, servers, skipped=tables)
     sizes = rows_bytes(banks, ids)
-    if start + sum(size + -size % WORD for size in sizes) != len(data):
-        raise ProtocolError("bad_size", "the size of the ROWS does not match its ids")
+    expected = start + sum(size + -size % WORD for size in sizes)
+    if len(data) != expected:
+        raise ProtocolError("bad_size", f"a ROWS frame has {len(data)} bytes, but its ids need {expected}")
     found = []
     for bank, own, size in zip(banks, ids, sizes, strict=True):
         found.append(Rows(own, as_rows(data[start : start + size], bank)))
