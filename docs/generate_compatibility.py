@@ -7,7 +7,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from tests.compatibility import combinations, integrations
-from tests.compatibility.rows import ROWS, SUBJECTS
+from tests.compatibility.rows import ROWS
 from tests.compatibility.table import MODES, Row
 
 TARGET = Path(__file__).with_name("compatibility.md")
@@ -25,7 +25,7 @@ workers, early stopping with the best weights, and saving for inference. A refus
 
 ## Reading the results
 
-Each entry below is a script that the tests run alone and on two workers in every mode.
+The tests run each script alone, and on two workers in every mode.
 
 * **same**: all workers and the saved file have identical weights, within 1e-6 (relative to the largest weight) of one
   process that sees the whole batch. Models use float64 to limit rounding, except in rows about precision. Asynchronous
@@ -42,6 +42,14 @@ Each also resumes exactly after a kill. LocalSteps equals one process if there i
 | script | {} | |
 |---|---|---|---|---|
 """
+LOOPS = """
+## Plain loops
+
+Of [the {} scripts](../tests/compatibility/rows/), {} are the **same** in every mode without a caveat. They cover
+torch's element-wise optimizers, schedulers, several optimizers, frozen, tied and unused layers, sparse embeddings,
+`torch.compile`, activation checkpointing, accumulation, closures, hooks, GradScaler, weight averages, and saving and
+loading between steps. These are the others:
+"""
 NCCL = """
 ## Differences under NCCL
 
@@ -49,7 +57,8 @@ The tables describe CPUs. On a mock of CUDA, AllReduce and Synchronous give the 
 with NCCL:
 
 * **same**: {}.
-* **refused**, because NCCL reduces no sparse gradients: {}. Use parameter servers or `allReduce.backend: Gloo`.
+* **refused**, because NCCL reduces no sparse gradients: the {} scripts with sparse embeddings.
+  Use parameter servers or `allReduce.backend: Gloo`.
 """
 
 
@@ -60,28 +69,23 @@ def page() -> Iterator[str]:
     outcomes = " | ".join("same" if mode in integrations.AVERAGES_EACH_STEP else "own" for mode in integrations.MODES)
     for each in integrations.INTEGRATIONS:
         yield f"| {each.title} | {outcomes} | {each.note} |\n"
-    for subject, rows in SUBJECTS.items():
-        yield f"\n## {subject}\n"
-        yield from _subject(rows)
+    yield from _loops(ROWS)
     yield NCCL.format(
         "; ".join(row.title or row.name for row in ROWS if row.with_nccl == ""),
-        "; ".join(row.title or row.name for row in ROWS if row.with_nccl),
+        sum(bool(row.with_nccl) for row in ROWS),
     )
 
 
-def _subject(rows: Sequence[Row]) -> Iterator[str]:
-    """Yield a list of the scripts that need no comment, and a table in which those with equal results share a row."""
-    plain = [row for row in rows if not row.note and all(_outcome(row, mode) == "same" for mode in MODES)]
-    if plain:
-        yield "\nThe **same** in every mode:\n\n"
-        yield from (f"* {row.title or row.name}\n" for row in plain)
-    if others := [row for row in rows if row not in plain]:
-        yield f"\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
-        alike: dict[str, list[str]] = {}
-        for row in others:
-            cells = f"{' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note}"
-            alike.setdefault(cells, []).append((row.title or row.name).replace("|", "\\|"))
-        yield from (f"| {'; '.join(names)} | {cells} |\n" for cells, names in alike.items())
+def _loops(rows: Sequence[Row]) -> Iterator[str]:
+    """Yield a table of the scripts that differ or have a note. Those with equal results share a row."""
+    notable = [row for row in rows if row.note or any(_outcome(row, mode) != "same" for mode in MODES)]
+    yield LOOPS.format(len(rows), len(rows) - len(notable))
+    yield f"\n| script | {' | '.join(MODES)} | |\n|---|---|---|---|---|\n"
+    alike: dict[str, list[str]] = {}
+    for row in notable:
+        cells = f"{' | '.join(_outcome(row, mode) for mode in MODES)} | {row.note}"
+        alike.setdefault(cells, []).append((row.title or row.name).replace("|", "\\|"))
+    yield from (f"| {'; '.join(names)} | {cells} |\n" for cells, names in alike.items())
 
 
 def _combinations() -> Iterator[str]:

@@ -49,7 +49,7 @@ class Row:
     script: str
     refused: Mapping[str, str] = field(default_factory=dict)  # mode -> a pattern of the words
     note: str = ""
-    title: str = ""  # Shown in docs/compatibility.md instead of `name`, which is the test's id.
+    title: str = ""  # A clearer wording of `name`, which is the test's id. docs/compatibility.md prefers it.
     compared: Mapping[str, bool] = field(
         default_factory=dict
     )  # mode -> whether one process has the same weights; True if not named

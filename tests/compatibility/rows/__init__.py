@@ -7,12 +7,4 @@ from tests.compatibility.rows.precision import PRECISION
 from tests.compatibility.rows.resuming import RESUMING
 from tests.compatibility.rows.tables import TABLES
 
-SUBJECTS = {
-    "Models": MODELS,
-    "Optimizers and schedulers": OPTIMIZERS,
-    "Embedding tables": TABLES,
-    "Training loops": LOOPS,
-    "Mixed precision and clipping": PRECISION,
-    "Saving, resuming, and changes between steps": RESUMING,
-}
-ROWS = [row for rows in SUBJECTS.values() for row in rows]
+ROWS = [*MODELS, *OPTIMIZERS, *TABLES, *LOOPS, *PRECISION, *RESUMING]

@@ -26,10 +26,8 @@ environment.prepare_for_accelerate()
 class Accelerator(AcceleratorWithoutDDP):
     """An `accelerate.Accelerator` that trains with the topology and strategy of its DistributedTraining.
 
-    It takes the same arguments. A standalone run gets a plain `accelerate.Accelerator`. Checkpoints include the
-    prepared models, loaders and schedulers, the loss scale, and what the script passes to
-    `register_for_checkpointing`. The loop remains the script's, so use `paceline.epochs` and
-    `paceline.completed_steps` as in any other loop.
+    It takes the same arguments. A standalone run gets a plain `accelerate.Accelerator`. The loop remains the script's,
+    so use `paceline.epochs` and `paceline.completed_steps` as in any other loop.
 
     Raises:
         UsageError: It is configured for FSDP1, DeepSpeed or tensor parallelism, or an optimizer is prepared before
