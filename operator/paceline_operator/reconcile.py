@@ -7,13 +7,12 @@ so the operator first confirms those by reading the API server.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import ParamSpec, TypeVar
 
 from paceline_core.launch import Role
-from paceline_core.memory import MemoryStatus
 from paceline_operator import clock
 from paceline_operator.apply import Applier
 from paceline_operator.decisions import in_place, observe, pod_failures, status, training_answer
@@ -71,7 +70,7 @@ class Reconciler:
         self._kubelet_warnings = KubeletWarnings(cluster)
         self._bursts = FailureBursts()
         # By training: a UID and attempt, and its last report. The server that sent it may end together with a worker.
-        self._memory: dict[Key, tuple[tuple[str, int], Mapping[int, MemoryStatus]]] = {}
+        self._reports: dict[Key, tuple[tuple[str, int], TrainingProgress]] = {}
         self._writer = StatusWriter(cluster, cache, poller, metrics, series)
         self._validator = Validator(cluster, self._writer)
         self._applier = Applier(cluster, cache, settings)
@@ -192,13 +191,13 @@ class Reconciler:
         world_size = observed.as_started.spec.world_size
         polled = self._poller.follow(key, first, world_size)
         progress = training_answer.final_progress(servers, world_size) or polled
-        if polled is not None and polled.memory:
-            self._memory[key] = (subject.uid, state.attempt), polled.memory
-        attempt, memory = self._memory.get(key, (None, observed.memory))
+        if polled is not None:
+            self._reports[key] = (subject.uid, state.attempt), polled
+        attempt, last = self._reports.get(key, (None, TrainingProgress()))
         if attempt == (subject.uid, state.attempt) and state.result is None:
-            observed = replace(observed, memory=memory)
+            observed = replace(observed, memory=last.memory, step=last.step, stall=last.explanation)
         else:
-            self._memory.pop(key, None)
+            self._reports.pop(key, None)
         return _with_answer(observed, servers, progress), progress
 
     async def _read(self, key: Key) -> None:
@@ -217,7 +216,7 @@ class Reconciler:
         self._cache.record_list(key, before, training, uids, listed)
 
     def _forget(self, key: Key) -> None:
-        self._memory.pop(key, None)
+        self._reports.pop(key, None)
         steps = self._validator, self._applier, self._writer
         for part in (*steps, self._poller, self._links, self._series, self._kubelet_warnings, self._bursts):
             part.forget(key)

@@ -7,13 +7,14 @@ import pytest
 from kubernetes.aio import client
 
 from paceline_core.memory import Growth, MemoryStatus
+from paceline_operator.decisions.failure_message import explained
 from paceline_operator.decisions.failure_policy import unrecorded
 from tests.operator.api import TIME, Api, Operator, answer, run, running
 from tests.operator.builders import Scene, a_spec
 
 LEVEL = MemoryStatus(is_level=True, is_device_level=True)
 KILLED = {"code": 137, "reason": "OOMKilled"}
-RAISED = {"details": {"kind": "OutOfMemoryError", "message": "CUDA out of memory."}}
+RAISED = {"details": {"kind": "OutOfMemoryError", "lacked": "device", "message": "CUDA out of memory."}}
 
 
 def growing(part: str) -> MemoryStatus:
@@ -27,15 +28,15 @@ def growing(part: str) -> MemoryStatus:
         (KILLED, {1: growing("process"), 2: LEVEL, 3: LEVEL}, "ask for more memory"),
         (KILLED, {2: growing("a newer part")}, "not known"),
         (KILLED, {}, "not known"),
-        (RAISED, {2: growing("process"), 3: growing("device")}, "out of memory; the device's memory grew"),
+        (RAISED, {2: growing("process"), 3: growing("device")}, "out of memory: the device's memory grew"),
     ],
 )
 def test_pod_is_explained_by_its_own_workers(end: dict[str, Any], memory: dict[int, MemoryStatus], text: str) -> None:
     raw = a_spec()
     raw["workers"]["processesPerReplica"] = 2
     observed = replace(Scene(raw, joined=True).running().fail("worker-1", **end).observed, memory=memory)
-    ((_, cause),) = unrecorded(observed, observed.current)
-    assert text in cause.message
+    ((pod, cause),) = unrecorded(observed, observed.current)
+    assert text in explained(observed, pod, cause)
 
 
 def test_growth_gets_one_event_and_is_remembered_after_the_server_has_ended() -> None:

@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from paceline_operator.decisions.failure_message import explained
+from paceline_operator.decisions.failure_policy import unrecorded
 from paceline_operator.decisions.training_answer import STALL_LENGTH, TrainingProgress
 from paceline_operator.observability.news import news
 from tests.operator.builders import Scene, a_spec
@@ -64,3 +66,20 @@ def test_stall_timeout_restarts_the_attempt_or_the_worker(strategy: str, pod: st
     (failure,) = scene.state.failures
     assert (failure.scope, failure.reason, failure.message) == (scope, "WorkerHung", MESSAGE)
     assert (scene.state.restarts, scene.state.result) == (1, None)
+
+
+@pytest.mark.parametrize(
+    ("end", "message"),
+    [
+        ({"code": 134}, MESSAGE),
+        (
+            {"details": {"kind": "KeyError", "message": "7", "line": "train.py:9"}},
+            f"worker-0 failed: KeyError: 7 (at train.py:9, after step 12). Before that, {MESSAGE}",
+        ),
+    ],
+)
+def test_stall_explains_the_failure_of_a_victim(end, message):
+    stall = progress_of(a_status() | {"explanation": {"cause": "hang", "message": MESSAGE}}, 0.0).explanation
+    observed = replace(Scene(a_spec(), joined=True).running().fail("worker-0", **end).observed, stall=stall, step=12)
+    ((pod, cause),) = unrecorded(observed, observed.current)
+    assert explained(observed, pod, cause) == message

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from paceline_core import restart_policy
+from paceline_core.failures.states import Explanation
 from paceline_core.launch import Role
 from paceline_core.memory import MemoryStatus
 from paceline_core.results_policy import Outcome
@@ -50,7 +51,10 @@ class Observed:
     linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
     is_linking: bool = False  # For a few seconds: some entrypoints have yet to be asked about their processes.
     last_seen: Sequence[Pod] = ()  # Shard 0 or the coordinator of this attempt, even if that pod is gone.
-    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank, as last reported in this attempt.
+    # These are as last reported in this attempt.
+    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank.
+    step: int | None = None
+    stall: Explanation | None = None
 
     @property
     def scales(self) -> bool:

@@ -9,10 +9,9 @@ from dataclasses import replace
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
-from paceline_core.memory import MemoryStatus
 from paceline_core.run_policy import CleanPodPolicy
 from paceline_core.timeouts import Timeouts
-from paceline_operator.decisions import bad_nodes, in_place, pod_failures, slow_starts
+from paceline_operator.decisions import bad_nodes, failure_message, in_place, pod_failures, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, failed_on_its_own, finish, pods_of
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import TRAINING, Failure
@@ -58,14 +57,10 @@ def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[tuple[Pod, Failu
     """
     done = observed.done_workers
     trained = [p for p in pods if not (p.is_worker and p.ordinal in done) and not observed.state.has_failure_of(p)]
-    causes = ((p, _cause(observed, p) or _unreachable(observed, p) or in_place.timed_out(observed, p)) for p in trained)
+    causes = (
+        (p, pod_failures.cause(p) or _unreachable(observed, p) or in_place.timed_out(observed, p)) for p in trained
+    )
     return [(p, cause) for p, cause in causes if cause]
-
-
-def _cause(observed: Observed, pod: Pod) -> FailureCause | None:
-    has_trained = pod.phase == "Failed" and (observed.state.joined or observed.memory)
-    ranks = observed.ranks_of(pod) if has_trained else ()
-    return pod_failures.cause(pod, [observed.memory.get(rank, MemoryStatus()) for rank in ranks])
 
 
 def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
@@ -123,7 +118,8 @@ def _after_loss(observed: Observed, cause: FailureCause, replaced_at: float | No
 
 def _failure(observed: Observed, scope: str, pod: Pod, cause: FailureCause) -> Failure:
     attempt = observed.state.attempt
-    return Failure(scope, pod.replica, pod.uid, attempt, cause.reason, cause.message, observed.now, cause.counted)
+    message = failure_message.explained(observed, pod, cause)
+    return Failure(scope, pod.replica, pod.uid, attempt, cause.reason, message, observed.now, cause.counted)
 
 
 def _is_replaced_alone(observed: Observed, pod: Pod, cause: FailureCause) -> bool | None:

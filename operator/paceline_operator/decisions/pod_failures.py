@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from paceline_core import restart_policy
 from paceline_core.launch import Role
-from paceline_core.memory import MemoryStatus, after_kill
 from paceline_core.restart_policy import (
     ABORTED,
     BATCH_NEEDED,
@@ -23,7 +22,6 @@ HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the wo
 SLOW_START = "SlowStart"
 RESTART_TIMED_OUT = "RestartTimedOut"
 STRAGGLER_REPLACED = "StragglerReplaced"
-TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
 PYTHON_FAILED = (1, 2)  # Exit codes after an exception, and for a missing script.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
 # The last line of a traceback, or of Python's report of a script that it cannot parse or open.
@@ -64,11 +62,8 @@ class FailureCause:
     self_reported: bool = False  # The program exited by itself and reported why.
 
 
-def cause(pod: Pod, memory: Sequence[MemoryStatus] = ()) -> FailureCause | None:
-    """Return why this pod failed or is terminating, or None if it is healthy.
-
-    `memory` has the last status of each of its workers, if they have begun to train.
-    """
+def cause(pod: Pod) -> FailureCause | None:
+    """Return why this pod failed or is terminating, or None if it is healthy."""
     if pod.stopped and pod.disruption is not None:
         return FailureCause(pod.disruption.reason, f"{pod.replica}: {pod.disruption.message}", counted=False)
     if pod.phase != "Failed":
@@ -79,14 +74,13 @@ def cause(pod: Pod, memory: Sequence[MemoryStatus] = ()) -> FailureCause | None:
     if pod.end is None or pod.end.code == -1:
         words = f"{pod.end.reason} {pod.end.message}".strip() if pod.end else "no container has terminated"
         return FailureCause("PodFailed", f"{pod.replica}: {words}", counted=not pod.stopped)
-    return _exited(pod, pod.end, memory)
+    return _exited(pod, pod.end)
 
 
-def _exited(pod: Pod, end: End, memory: Sequence[MemoryStatus]) -> FailureCause:
+def _exited(pod: Pod, end: End) -> FailureCause:
     source = f"{pod.replica}'s init container {end.container}" if end.container else pod.replica
     if end.reason == "OOMKilled":
-        why = _memory_trend(memory, on_device=False) if memory and not end.container else TOO_SMALL
-        return FailureCause("OutOfMemory", f"{source} exceeded its container's memory limit and was killed: {why}")
+        return FailureCause("OutOfMemory", f"{source} exceeded its container's memory limit and was killed")
     if end.reason in ("StartError", "ContainerCannotRun"):
         return FailureCause("StartError", f"{source} could not be started: {end.message[-SHOWN:]}")
     if pod.stopped:
@@ -110,8 +104,6 @@ def _exited(pod: Pod, end: End, memory: Sequence[MemoryStatus]) -> FailureCause:
         if kind == DECLARED_LOST:
             why = "it was disconnected for so long that the other workers continued without it"
             return FailureCause("WorkerLost", f"{pod.replica}: {why}", counted)
-        if kind == "OutOfMemoryError" and memory:
-            message = f"{message.rstrip('.')}; {_memory_trend(memory, on_device=True)}"
         return FailureCause(
             "ScriptFailed",
             f"{pod.replica} failed: {kind}: {message}",
@@ -125,12 +117,6 @@ def _exited(pod: Pod, end: End, memory: Sequence[MemoryStatus]) -> FailureCause:
     quoted = f": {exceptions[-1][:SHOWN].strip().rstrip('.')}" if exceptions else ""
     message = f"{pod.replica} ended with exit code {end.code}{quoted}"
     return FailureCause("ExitCode", message, victim=end.code == ABORTED)
-
-
-def _memory_trend(workers: Sequence[MemoryStatus], on_device: bool) -> str:
-    """Explain by the worker that grew fastest, because a pod's processes share its limit."""
-    fastest = max(workers, key=lambda worker: sum(growth.bytes_a_second for growth in worker.growing(on_device)))
-    return after_kill(fastest, on_device)
 
 
 def has_device_error(pod: Pod) -> bool:

@@ -15,6 +15,7 @@ from paceline_core import finiteness, modes, shortfalls
 from paceline_core.advice import Advice
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location, names
+from paceline_core.failures.states import Explanation
 from paceline_core.goodput import Loss
 from paceline_core.memory import MemoryStatus
 from paceline_core.number_ranges import numbers
@@ -76,6 +77,7 @@ class TrainingProgress:
     lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers lost for LOST_SECONDS
     stall: str | None = None  # Who makes no progress, and where. Older trainers do not report it.
     hung: frozenset[int] = frozenset()  # Ranks that cause the stall.
+    explanation: Explanation | None = field(default=None, compare=False)  # Of the stall, also as its workers fail.
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
     findings: tuple[BriefFinding, ...] = ()  # Older trainers report none.
     skipped_updates: int = 0  # In this attempt. Older trainers report none.
@@ -99,6 +101,7 @@ class TrainingProgress:
         """Return the progress in a /status response received at Unix time `at`."""
         workers = status.workers
         stall = status.stall or StallStatus()
+        found = status.explanation
         # If the others continue without a lost worker, its replacement may restart from step 0.
         combine = max if modes.mode(status.strategy).knobs.continues_without_worker else min
         step = combine((w.step for w in workers if w.state != "lost"), default=0)
@@ -116,6 +119,7 @@ class TrainingProgress:
             lost={w.worker: w.lost.incarnation for w in workers if w.lost and w.lost.seconds >= LOST_SECONDS},
             stall=_text(stall.message, STALL_LENGTH) or None,
             hung=_ranks(stall.hung, len(workers)),
+            explanation=found and Explanation(_text(found.cause, STALL_LENGTH), _text(found.message, STALL_LENGTH)),
             memory={w.worker: w.memory for w in workers if w.memory},
         )
 

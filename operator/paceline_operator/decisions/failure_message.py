@@ -1,0 +1,39 @@
+"""Explain the pod that failed first with the training's last report. Pure."""
+
+from paceline_core.failures.explanation import explain
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import TEXT_LENGTH, End
+from paceline_core.memory import MemoryStatus
+from paceline_operator.decisions.decision import Observed
+from paceline_operator.decisions.observe import Pod
+from paceline_operator.decisions.pod_failures import FailureCause
+
+TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
+
+
+def explained(observed: Observed, pod: Pod, cause: FailureCause) -> str:
+    """Return the message for a failure. One that Kubernetes has caused needs no explanation."""
+    if pod.end is None or cause.reason not in ("ScriptFailed", "ExitCode", "OutOfMemory"):
+        return cause.message
+    is_killed = cause.reason == "OutOfMemory"
+    has_trained = pod.is_worker and not pod.end.container and (observed.state.joined or observed.memory)
+    if is_killed and not has_trained:
+        return f"{cause.message}: {TOO_SMALL}"
+    kind, line, lacked = (
+        "".join(filter(str.isprintable, str(pod.end.details.get(name, ""))[:TEXT_LENGTH]))
+        for name in ("kind", "line", "lacked")
+    )
+    lacked = "host" if is_killed else lacked
+    is_victim = cause.victim and cause.self_reported
+    end = End(pod.end.code or 1, kind, line if pod.is_worker else "", is_victim=is_victim, lacked=lacked)
+    memory = _fastest_growing(observed, pod, on_device=lacked == "device")
+    failed = Process(None, pod.node, observed.step or None, None, end, memory, cause.message.rstrip("."))
+    # A node is named only if there is another.
+    other = next((each.node for each in observed.current if each.node not in (None, pod.node)), None)
+    return explain([failed, Process(None, other)], observed.stall).message
+
+
+def _fastest_growing(observed: Observed, pod: Pod, on_device: bool) -> MemoryStatus | None:
+    """Choose among a pod's processes, which share its limit."""
+    known = (observed.memory[rank] for rank in observed.ranks_of(pod) if rank in observed.memory)
+    return max(known, key=lambda each: sum(growth.bytes_a_second for growth in each.growing(on_device)), default=None)
