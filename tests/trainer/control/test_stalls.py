@@ -49,11 +49,12 @@ def find(reports, present, awaits_replacement=False, ended=()):
 
 def monitor_of(reports, script_timeout=0):
     membership = Membership(3, 60)
-    membership.allow_waits(script_timeout)
     status: Any = SimpleNamespace(step_seconds=list, version=5, workers=[SimpleNamespace(step=5)] * 3)
     monitor = StallMonitor(launch(Role.SERVER, workers=3), membership, status)
     hello = Header(FrameKind.HELLO, bytes(16))
-    monitor._reports = {worker: (hello, replace(report, native=True)) for worker, report in enumerate(reports)}
+    monitor._reports = {
+        worker: (hello, replace(report, native=True, timeout=script_timeout)) for worker, report in enumerate(reports)
+    }
     monitor.poll()
     return monitor, membership, status
 

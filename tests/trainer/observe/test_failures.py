@@ -125,11 +125,11 @@ def test_first_failure_under_torchrun_is_named(tmp_path, fault, words):
 
 
 STUCK_LOADER = """
-class Data(list):
+class Data(torch.utils.data.Dataset):
     def __getitem__(self, index):
         time.sleep(600)  # Stuck.
 train(2)
-next(iter(torch.utils.data.DataLoader(Data([0]), num_workers=1, multiprocessing_context="fork")))
+next(iter(torch.utils.data.DataLoader(Data(), sampler=[0], num_workers=1, multiprocessing_context="fork")))
 """
 
 

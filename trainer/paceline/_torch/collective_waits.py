@@ -81,12 +81,17 @@ def _observed(
 ) -> Callable[..., Any]:
     @wraps(method)
     def wait(*arguments: Any, **keywords: Any) -> Any:
-        if torch.compiler.is_compiling() or not begin(arguments):
+        if torch.compiler.is_compiling():
             return method(*arguments, **keywords)
+        is_timed = begin(arguments)
         try:
             return method(*arguments, **keywords)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # As it is without this frame.
+            raise
         finally:
-            end()
+            if is_timed:
+                end()
 
     skip_frames(wait)
     return wait

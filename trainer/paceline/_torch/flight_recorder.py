@@ -43,7 +43,9 @@ def read() -> Traffic | None:
     for name, arguments in DUMPS if counts else ():
         with suppress(TypeError, RuntimeError, ValueError), devices.beside_captures():
             entries += json.loads(compat.find(f"torch._C._distributed_c10d:{name}")(*arguments)).get("entries", ())
-    if any(not (on_device and entry["profiling_name"].startswith("gloo")) for entry in entries):
+    # The two backends of one group may count separately.
+    entries = [each for each in entries if not (_is_gloo(each) and keys.get(each["process_group"][0]) in on_device)]
+    if any(not (on_device and _is_gloo(each)) for each in entries):
         return traffic_of(entries, keys, counts)
     # These counts may include messages to single peers, so they serve only where the stacks show no waits.
     return Traffic({key: counts[key] for key in on_device}) if counts else None
@@ -67,6 +69,10 @@ def traffic_of(entries: Iterable[Entry], keys: Mapping[str, str], counts: Mappin
         recent += (Collective(key, each["collective_seq_id"], _operation(each)[:TEXT_LENGTH]) for each in kept)
     issued = {**counts, **{key: own[-1]["collective_seq_id"] for key, own in groups.items()}}
     return Traffic(issued, tuple(sorted(unfinished)), tuple(recent[:MAX_RECENT]))
+
+
+def _is_gloo(entry: Entry) -> bool:
+    return bool(entry["profiling_name"].startswith("gloo"))
 
 
 def _is_open(entry: Entry) -> bool:

@@ -282,7 +282,11 @@ def _measure(ddp_class: Any, find_worker: Callable[[], Any]) -> None:
 
     @wraps(original_init)
     def init(self: Any, *arguments: Any, **keywords: Any) -> None:
-        original_init(self, *arguments, **keywords)
+        try:
+            original_init(self, *arguments, **keywords)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # As it is without this frame.
+            raise
         if (worker := find_worker()) is not None:
             worker.observe_ddp(self)
 

@@ -66,7 +66,7 @@ class RingDiagnosis:
             self._lines.send(RingInquiry())
         with self._news:
             self._news.wait_for(lambda: self._lines.workers <= self._answers.keys(), ANSWER_SECONDS)
-            self._news.wait_for(lambda: self._is_late or not self._hangs(step), LATE_SECONDS)
+            self._news.wait_for(lambda: not self._hangs(step), LATE_SECONDS)
             self.verdict = self.verdict or self._name_culprits(step, self._is_late)
         if self.verdict is not None:
             raise PeerLost(self.verdict)

@@ -26,6 +26,7 @@ class IdleReport(Message, frozen=True, omit_defaults=False):
     frozen: bool = False  # No Python thread runs, because a call holds the GIL or the process is stopped.
     traffic: Traffic | None = None
     node: str = ""
+    timeout: Duration | None = None  # That its script has given to init_process_group.
 
     def position(self) -> Idle:
         """Return the evidence for an explanation."""

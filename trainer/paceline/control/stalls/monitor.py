@@ -113,8 +113,9 @@ class StallMonitor:
         step = statistics.median(self._measured.step_seconds() or [0.0])
         is_at_rest = len(reports) == len(present) and not membership.awaits_replacement()
         stall = verdict.find(workers, reports, stalls.limit(step, self._timeout), is_at_rest)
-        if stall is None and 0 < membership.script_timeout < self._timeout:  # torch will end those that wait sooner.
-            early = verdict.find(workers, reports, stalls.limit(step, membership.script_timeout), is_at_rest)
+        timeout = min((each.timeout for each in reports.values() if each.timeout), default=self._timeout)
+        if stall is None and timeout < self._timeout:  # torch will end those that wait sooner.
+            early = verdict.find(workers, reports, stalls.limit(step, timeout), is_at_rest)
             return early if early and early.waiting else None
         return stall
 

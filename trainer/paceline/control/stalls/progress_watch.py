@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from paceline._torch import thread_stacks
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.control.own_process import OwnProcess
@@ -50,6 +52,7 @@ class ProgressWatch:
         # asks for one only after a silence that no busy machine explains.
         self._frozen_seconds = max(MIN_FROZEN_SECONDS, self._limit / 2)
         self._is_native = False
+        self._timeout: float | None = None
         self._thread: threading.Thread | None = None
 
     @property
@@ -63,6 +66,7 @@ class ProgressWatch:
 
     def precede(self, timeout: float) -> None:
         """Report early enough for a script whose own collectives time out after these seconds. Call this first."""
+        self._timeout = timeout
         self._limit = min(self._limit, stalls.limit(0.0, timeout))
 
     def stacks(self) -> dict[str, Any]:
@@ -139,5 +143,5 @@ class ProgressWatch:
         while True:
             thread = thread_to_show(self._training_thread)
             idle, report = watch.poll(thread, self._has_hidden_waits, ProgressReporter.last_advance)
-            text = "" if report is None else to_json(report).decode()
+            text = "" if report is None else to_json(replace(report, timeout=self._timeout)).decode()
             yield f"{idle} {target} {thread} {int(self._has_hidden_waits)} {text}\n"
