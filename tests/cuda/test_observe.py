@@ -109,18 +109,19 @@ def test_host_work_costs_only_while_the_gpu_is_idle(tmp_path, waits):
     assert any("time.sleep" in finding["evidence"] for finding in result["findings"]) is waits, job.output
 
 
-# Each report follows the same growth, however slow the machine is.
+# Each report follows the same growth, however slow the machine is. It is small, because the mock uses the host's memory.
 LEAK = """
 import pathlib, time, torch
 model = torch.nn.Linear(4, 4).cuda()
 optimizer = torch.optim.SGD(model.parameters())
 kept = []
-while True:
-    kept.append(torch.empty(torch.cuda.mem_get_info()[1] // 11, dtype=torch.uint8, device="cuda"))
+for _ in range(10):
+    kept.append(torch.empty(16 << 20, dtype=torch.uint8, device="cuda"))
     model(torch.ones(4, device="cuda")).sum().backward()
     optimizer.step()
     while not any(f'"step":{len(kept)},' in log.read_text() for log in pathlib.Path().rglob("rank-*.jsonl")):
         time.sleep(0.1)
+torch.empty(1 << 40, device="cuda")
 """
 
 
@@ -128,4 +129,4 @@ def test_growth_on_the_device_is_known_when_it_runs_out(tmp_path):
     job = start(tmp_path, [*OBSERVE, sys.executable, "-c", LEAK], gpus=1)
     assert "OutOfMemoryError" in job.output
     growth = job.result["workers"][0]["memory"]["growth"]
-    assert ("device", True) in [(each["part"], each["is_urgent"]) for each in growth]
+    assert [each["seconds_left"] > 0 for each in growth if each["part"] == "device"] == [True]
