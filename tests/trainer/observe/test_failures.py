@@ -127,7 +127,8 @@ def test_first_failure_under_torchrun_is_named(tmp_path, fault, words):
 STUCK_LOADER = """
 class Data(torch.utils.data.Dataset):
     def __getitem__(self, index):
-        time.sleep(600)  # Stuck.
+        while os.getppid() == parent: time.sleep(0.1)  # Stuck.
+parent = os.getpid()
 train(2)
 next(iter(torch.utils.data.DataLoader(Data(), sampler=[0], num_workers=1, multiprocessing_context="fork")))
 """
@@ -137,9 +138,9 @@ next(iter(torch.utils.data.DataLoader(Data(), sampler=[0], num_workers=1, multip
 def test_hang_in_a_loaders_process_is_explained_at_the_time_limit(tmp_path):
     words = script(tmp_path, STUCK_LOADER)
     line = (tmp_path / "train.py").read_text().partition("# Stuck")[0].count("\n") + 1
-    with start(tmp_path, *words, options=["--stall-seconds=2"], start_new_session=True) as process:
+    with start(tmp_path, *words, options=["--stall-seconds=2"]) as process:
         assert any("has made no progress" in text for text in process.stderr)
-        os.killpg(process.pid, signal.SIGTERM)
+        process.terminate()
         last = process.communicate()[1].splitlines()[-1]
     assert last.startswith("Interrupted: worker-0 has made no progress")
     assert last.endswith(f"in a process of its DataLoader (at train.py:{line}, after step 2)")
