@@ -1,4 +1,4 @@
-"""Sample a run's resource usage about once a second into machine.csv, next to steps.csv.
+"""Sample a run's resource usage every second or two into machine.csv, next to steps.csv.
 
 It records the CPU and memory use of each process, including its descendants; the machine's network traffic; and, if
 NVML is available, each GPU's utilization and memory. It reads /proc, so only GPUs are sampled outside Linux.

@@ -28,6 +28,9 @@ from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, Sto
 
 TICK_SECONDS = 0.1
 POLL_SECONDS = 0.5
+# After an attempt's first minute, the workers report less often, and each status costs server 0 an analysis.
+EARLY_SECONDS = 60.0
+LATER_POLL_SECONDS = 2.0
 STATUS_SECONDS = 5.0  # Timeout for server 0 to report whether a worker can be replaced individually.
 FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, measured from its start.
 # Timeouts for the servers to exit after the last worker. The longer one applies if all workers joined, because the
@@ -334,7 +337,9 @@ class RunMonitor:
 
     def _poll(self) -> None:
         machine = MachineLog(self._request.folder)
-        while not self._over.wait(POLL_SECONDS):
+        while not self._over.wait(
+            POLL_SECONDS if time.monotonic() < self._began + EARLY_SECONDS else LATER_POLL_SECONDS
+        ):
             requested_at = time.monotonic()
             machine.sample(
                 {replica.name: replica.process.pid for replica in self._processes.replicas if replica.ended is None}
