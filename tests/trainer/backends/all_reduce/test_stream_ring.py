@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.backends.all_reduce import ring_rounds
+from paceline.backends.all_reduce import ring_optimizer, ring_rounds
 from paceline.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.backends.all_reduce.collective_sums import QuantizedSum
 from paceline.backends.all_reduce.ring_links import RingLinks
@@ -102,6 +102,62 @@ def test_nonfinite_gradient_is_attributed_and_skipped(encoding, keeps, tmp_path)
         return blamed
 
     assert together(work, tmp_path, encoding=encoding) == [[None, None], ["1", None]]
+
+
+CHANGES = {
+    "none": lambda parameter: parameter.grad.norm(),
+    "in place": lambda parameter: parameter.grad.div_(0),
+    "through data": lambda parameter: parameter.grad.data[12345].fill_(torch.nan),
+    "through NumPy": lambda parameter: parameter.grad.numpy().put(12345, torch.nan),
+    "other memory": lambda parameter: setattr(parameter.grad, "data", parameter.grad / 0),
+}
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_step_reads_a_gradient_again_only_if_it_may_have_changed(keeps, tmp_path, monkeypatch):
+    check = ring_optimizer.first_not_finite
+    read = []
+    monkeypatch.setattr(ring_optimizer, "first_not_finite", lambda each: read.append(each[0]) or check(each))
+
+    def work(worker):
+        model, optimizer, _ = distributed(worker, LARGE, keeps=keeps)
+        for change in CHANGES.values():
+            optimizer.zero_grad()
+            (model[0] * torch.ones(LARGE)).sum().backward()
+            change(model[0])
+            optimizer.step()
+        return model[0].detach()
+
+    assert all(torch.equal(weights, -torch.ones(LARGE)) for weights in together(work, tmp_path))
+    assert [gradient is None for gradient in read] == [True] * 2 + [False] * 8
+
+
+@TRANSPORTS
+def test_all_workers_learn_of_a_nonfinite_value_in_any_piece(streams, tmp_path):
+    def work(worker):
+        flagged = []
+        for index in range(5):
+            source, flags = torch.ones(4), torch.zeros(1)
+            source[index : index + (worker.rank == 3)] = torch.nan
+            summand = Summand(source, source, watches=True)
+            worker.group.mean([summand, Summand(flags, flags, judges=[summand])], 4).wait()
+            flagged.append(bool(flags))
+        return flagged
+
+    assert together(work, tmp_path, 4, streams=streams) == [[True] * 4 + [False]] * 4
+
+
+def test_released_means_need_no_second_buffer(tmp_path):
+    def work(worker):
+        model, _, group = distributed(worker, LARGE, keeps=True)
+        buffers = []
+        for _ in range(2):
+            model[0].sum().backward()
+            buffers += group.reducers[0].means()
+            group.reducers[0].release()
+        return buffers[0] is buffers[1]
+
+    assert all(together(work, tmp_path))
 
 
 @TRANSPORTS

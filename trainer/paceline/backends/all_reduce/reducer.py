@@ -181,6 +181,12 @@ class Reducer:
         self._keeps = True
         self._plan()
 
+    def release(self) -> None:
+        """Drop the means of the last reduction, because no other worker can come to need them."""
+        for bucket in self._buckets:
+            if isinstance(bucket, ReductionBucket):
+                bucket.release()
+
     def means(self) -> list[torch.Tensor] | None:
         """Return the means of the last reduction, one tensor per bucket, or None if they are not all kept."""
         kept = [means for bucket in self._buckets if (means := bucket.means) is not None]

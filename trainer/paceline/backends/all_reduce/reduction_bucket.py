@@ -15,15 +15,15 @@ EXACT = 1 << 24  # float32 represents integers exactly up to this value.
 
 
 class _Buffer:
-    """A flat buffer: each parameter's gradient, then one presence flag per parameter, then one element for `common`."""
+    """A flat buffer: each parameter's gradient, a presence flag for each, `common`, and one for a `Summand`."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         dtype = torch.float32 if parameters[0].dtype in HALVES else parameters[0].dtype
-        sizes = [*(p.numel() for p in parameters), len(parameters), 1]
+        sizes = [*(p.numel() for p in parameters), len(parameters), 1, 1]
         self.flat = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
-        *pieces, self.presence, self.common = self.flat.split(sizes)
+        *pieces, self.presence, self.common, _ = self.flat.split(sizes)
         self.views = [piece.view(p.shape) for piece, p in zip(pieces, parameters, strict=True)]
-        self.values, self.flags = self.flat.split([sum(sizes[:-2]), sum(sizes[-2:])])
+        self.values, self.flags = self.flat.split([sum(sizes[:-3]), sum(sizes[-3:])])
         self.targets = [*self.views, self.presence]
 
 
@@ -94,6 +94,10 @@ class ReductionBucket(GradientBucket):
 
     def _sum(self, group: Any) -> Any:
         return group.sum(self._buffer.flat)
+
+    def release(self) -> None:
+        """Drop the kept means, so that the next reduction needs no second buffer."""
+        self.means = self._other = None
 
     def _begin(self) -> _Buffer:
         """Note the current gradients, and return a buffer that does not hold the kept means."""

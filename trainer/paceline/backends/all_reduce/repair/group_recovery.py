@@ -86,6 +86,10 @@ class GroupRecovery:
 
     def obstacle(self) -> str | None:
         """Return the reason why this group's work could not be repeated in a new ring, or None."""
+        return self.lasting_obstacle() or self.group.buffers.obstacle() or _obstacle_of_state(self.group)
+
+    def lasting_obstacle(self) -> str | None:
+        """Return such a reason that holds for the rest of the training, or None."""
         group = self.group
         if group.calls_closures:
             return "the optimizer calls a closure"
@@ -95,7 +99,7 @@ class GroupRecovery:
             return "the optimizer changes settings of its parameter groups"
         if any(each.has_sparse for each in group.reducers):
             return "gradients are sparse"
-        return group.buffers.obstacle() or _obstacle_of_state(group)
+        return None
 
     def obstacle_to_replacement(self) -> str | None:
         """Return the reason why a replacement could not start at the last batch request, or None."""

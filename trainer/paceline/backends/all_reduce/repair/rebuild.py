@@ -183,6 +183,16 @@ class RingRecovery:
         self._requests = 0
         if self._able:
             next(recovery for recovery in self._groups if recovery.group is group).stepped()
+            if self._is_beyond_repair():
+                group.reducers[0].release()
+                self._resume.stop_timed_snapshots()
+
+    def _is_beyond_repair(self) -> bool:
+        """Return True if `obstacle` will never be None again."""
+        has_own_collectives = (
+            self._maker.owns_default and dist.is_initialized() and process_groups.default_group_was_used()
+        )
+        return has_own_collectives or any(recovery.lasting_obstacle() for recovery in self._groups)
 
     def recover(self, error: RuntimeError) -> None:
         """Return once the broken ring is rebuilt, or raise the error if it cannot be."""
