@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -30,7 +31,7 @@ from paceline.telemetry import cgroups
 
 ROOM = 800e6
 HEALTHY_SECONDS = 75
-LEAK_SECONDS = 150
+LEAK_SECONDS = 140
 STEP_SECONDS = 0.2
 ROWS_A_MEGABYTE = 250  # Of the model's output.
 Losses = Iterator[torch.Tensor]
@@ -153,14 +154,16 @@ def _used() -> int:
     return sum(cgroups.sizes(Path(f"/proc/{each.pid}/smaps_rollup"))["Pss_Anon"] for each in processes)
 
 
-def _train(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def _train(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer, wait: Callable[[], int]) -> None:
     limit = _used() + ROOM
     room = ROOM
     start = 0.0
     losses = (LEAKS | HEALTHY)[name](lambda size: model(torch.ones(int(size * ROWS_A_MEGABYTE), 2)).relu_().mean())
     with mock.patch.object(cgroups.MemoryLimits, "room", side_effect=lambda: max(0, int(room))):
         for step, loss in enumerate(losses):
-            start = start or time.time()
+            if not step:
+                wait()  # No other training's start-up disturbs the steps.
+                start = time.time()
             room = room if step % 4 else limit - _used()
             if room < 0 or time.time() - start > (LEAK_SECONDS if name in LEAKS else HEALTHY_SECONDS):
                 break
@@ -172,11 +175,13 @@ def _train(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer) 
 
 def main() -> None:
     """Fork all trainings, which share one import of torch."""
+    warnings.filterwarnings("ignore", "This DataLoader will create")
     os.chdir(sys.argv[1])
     multiprocessing.set_start_method("fork")
     model = torch.nn.Linear(2, 1000)
     optimizer = torch.optim.SGD(model.parameters())
-    processes = [multiprocessing.Process(target=_train, args=(name, model, optimizer)) for name in LEAKS | HEALTHY]
+    shared = model, optimizer, multiprocessing.Barrier(len(LEAKS | HEALTHY), timeout=LEAK_SECONDS).wait
+    processes = [multiprocessing.Process(target=_train, args=(name, *shared)) for name in LEAKS | HEALTHY]
     for process in processes:
         process.start()
     for process in processes:

@@ -21,7 +21,7 @@ LEAKS: dict[str, Shape] = {
 HEALTHY: dict[str, Shape] = {
     "level": lambda _: 0.95,
     "cache": lambda x: min(x, 0.25),
-    "warm-up": lambda x: 0.25 * (1 - math.exp(-10 * x)),
+    "warm-up": lambda x: 0.6 * (1 - math.exp(-10 * x)),
     "one jump": lambda x: 0.8 * (x > 0.3),
     "epochs": lambda x: 0.25 * (x * 8 % 1),
     "varying lengths": lambda x: 0.9 * random.Random(x).random(),
@@ -32,7 +32,7 @@ def follow(shape: Shape, readings: int = 400, period: float = 2, sharers: int = 
     trend = Trend("process")
     for number in range(readings):
         used = ROOM * shape(number / readings)
-        trend.add(Reading(number * period, int(2e9 + used / sharers), max(0, int(ROOM - used))))
+        trend.add(Reading(number * period, number, int(2e9 + used / sharers), max(0, int(ROOM - used))))
         yield number / readings, trend
 
 
@@ -51,6 +51,14 @@ def test_rate_and_time_left_are_right_from_seconds_to_days(readings: int, period
     assert at < 0.4
     assert growth.bytes_a_second == pytest.approx(ROOM / sharers / readings / period, rel=0.01)
     assert growth.seconds_left == pytest.approx((1 - at) * readings * period, rel=0.1)
+
+
+def test_leak_is_steady_although_the_speed_varies() -> None:
+    trend = Trend("process")
+    for seconds, step in enumerate([1, 2, 3, 4, 14, 24, 34, 35]):
+        trend.add(Reading(seconds, step, step * 10**8, (100 - step) * 10**8))
+    assert trend.growth is not None
+    assert trend.growth.is_urgent
 
 
 @pytest.mark.parametrize("name", HEALTHY)

@@ -13,7 +13,7 @@ from paceline_core.bounds import Count
 
 POINTS = 8  # In each window.
 WINDOWS = 20  # Each is twice as long as the previous one. With a reading every 2 s, the last covers three months.
-LEAST_BYTES = 64e6
+LEAST_BYTES = 32e6
 LEAST_SHARE = 0.1  # Of a part's size. Less growth is reported only if it is urgent.
 URGENT_SHARE = 0.3  # Of the room that was left when the growth began.
 PAUSE_SHARE = 0.25  # Growth may pause for this share of its duration, as a process slows down near its limit.
@@ -60,8 +60,14 @@ class Reading(NamedTuple):
     """A part's size at one time, and the room until its limit."""
 
     seconds: float
+    steps: int
     size: int
     room: int
+
+
+def _slope(old: Reading, new: Reading) -> float:
+    """Return the growth per step, which stays the same when a training's speed changes."""
+    return (new.size - old.size) / (new.steps - old.steps)
 
 
 class _Window:
@@ -81,12 +87,18 @@ class _Window:
         points = list(self.points)
         if points[-1].size < self._record + LEAST_BYTES:
             return False
-        mean = (points[-1].size - points[0].size) * 2 / (POINTS - 1)
-        return all(mean / 2 <= new.size - old.size <= mean * 2 for old, new in zip(points, points[2:], strict=False))
+        mean = _slope(points[0], points[-1])
+        return all(mean / 2 <= _slope(old, new) <= mean * 2 for old, new in zip(points, points[2:], strict=False))
+
+    def levels_off(self, room: float) -> bool:
+        """Return True if the growth slows so quickly that it will end within `room`."""
+        first, middle, last = (self.points[index] for index in (0, POINTS // 2, -1))
+        slowing = (_slope(first, middle) - _slope(middle, last)) / ((last.size - first.size) / 2)  # Per byte grown.
+        return _slope(middle, last) < slowing * room
 
 
 class Trend:
-    """The history of one part, in bounded space. Readings must have increasing times."""
+    """The history of one part, in bounded space. Readings must have increasing times and steps."""
 
     def __init__(self, part: str) -> None:
         self.growth: Growth | None = None
@@ -105,10 +117,10 @@ class Trend:
                 break
             point = min(window.points[-2], point, key=lambda each: each.size)
         full = [window for window in self._windows if window.added >= POINTS]
-        if steady := [window.points for window in full if window.grows_steadily()]:
-            self._onset = min(self._onset or reading, steady[-1][0])
+        if steady := [window for window in full if window.grows_steadily()]:
+            self._onset = min(self._onset or reading, steady[-1].points[0])
             self._ends_at = reading.seconds + PAUSE_SHARE * (reading.seconds - self._onset.seconds)
-            self.growth = self._measure(self._onset, steady[0][0], steady[0][-1], reading.room)
+            self.growth = self._measure(self._onset, steady, reading.room)
         elif reading.seconds > self._ends_at:
             self._onset = None
             self.growth = None
@@ -116,11 +128,13 @@ class Trend:
             room = max(each.room for each in list(full[0].points)[-2:])
             self.is_level = self.growth is None and room >= (1 - URGENT_SHARE) * full[-1].points[0].room
 
-    def _measure(self, onset: Reading, first: Reading, last: Reading, room: int) -> Growth | None:
+    def _measure(self, onset: Reading, steady: list[_Window], room: int) -> Growth | None:
+        first, *_, last = steady[0].points
         rate = (last.size - first.size) / (last.seconds - first.seconds)
         grown = max(1, last.size - onset.size)
         taken = min(max(grown, onset.room - last.room), MAX_SHARERS * grown)
-        is_urgent = taken >= URGENT_SHARE * (taken + last.room) or (self.growth is not None and self.growth.is_urgent)
+        is_urgent = taken >= URGENT_SHARE * (taken + last.room) and not steady[-1].levels_off(room * grown / taken)
+        is_urgent |= self.growth is not None and self.growth.is_urgent
         if not is_urgent and grown < LEAST_SHARE * last.size:
             return None
         return Growth(self._part, round(rate), round(room / (rate * taken / grown)), is_urgent)

@@ -28,25 +28,27 @@ class MemoryWatch:
         self._root = root
         self._limits = cgroups.MemoryLimits(root)
         self._trends = {part: Trend(part) for part in PARTS}
+        self._steps = 0
         self._loaders = 0
         self._scanned_at = 0.0
         self._scan_seconds = 0.0
         self._lowest_room = math.inf  # At a scan.
 
     @fail_safe("memory")
-    def read(self, loaders: Sequence[int], now: float) -> bool:
+    def read(self, loaders: Sequence[int], now: float, new_steps: int = 1) -> bool:
         """Update `status`, and return True if growth has begun, ended or become urgent. `loaders` are process IDs."""
+        self._steps += new_steps
         own = cgroups.sizes(self._root / "proc/self/status")
         room = self._limits.room()
         if room is None or "RssAnon" not in own:
             return False
         process = own["RssAnon"] + own.get("VmSwap", 0)
         self._scan(loaders, room, now)
-        self._trends["process"].add(Reading(now, process, room))
-        self._trends["loaders"].add(Reading(now, self._loaders, room))
+        self._trends["process"].add(Reading(now, self._steps, process, room))
+        self._trends["loaders"].add(Reading(now, self._steps, self._loaders, room))
         peak, device_room = devices.memory_peak_and_room(self._device)
         if peak:
-            self._trends["device"].add(Reading(now, peak, device_room))
+            self._trends["device"].add(Reading(now, self._steps, peak, device_room))
         before = self.status.growth if self.status else ()
         growth = tuple(trend.growth for trend in self._trends.values() if trend.growth)
         is_level = self._trends["process"].is_level and self._trends["loaders"].is_level

@@ -45,7 +45,7 @@ class Reporter:
         total_steps: int | None,
         describe: Callable[[], ReportedWorker],
         correction: TotalCorrection,
-        read_memory: Callable[[], bool | None] = lambda: False,  # It returns True if there is news.
+        read_memory: Callable[[int], bool | None] = lambda _: False,  # It gets the new steps; True means news.
     ) -> None:
         self._read_memory = read_memory
         self._describe = describe
@@ -122,7 +122,7 @@ class Reporter:
             self._rows = self._rows[ready:]
             values = self._values
             self._values = {}
-        if rows and self._read_memory():  # Growth within one step is no leak.
+        if rows and self._read_memory(len(rows)):  # Growth within one step is no leak.
             self._details_due = 0.0
         return self._step_metrics.steps(rows), self._step_metrics.reported(values)
 

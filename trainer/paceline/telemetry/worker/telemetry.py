@@ -109,7 +109,7 @@ class WorkerTelemetry:
             total_steps,
             partial(self._read_machine, device, step_metrics, memory),
             self.total_correction,
-            lambda: memory.read(self.loaders.training.pids, time.monotonic()),
+            lambda steps: memory.read(self.loaders.training.pids, time.monotonic(), steps),
         )
 
     def _read_machine(self, device: torch.device, step_metrics: StepMetrics, memory: MemoryWatch) -> ReportedWorker:
