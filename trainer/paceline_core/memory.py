@@ -94,7 +94,7 @@ class _Window:
         """Return True if the growth slows so quickly that it will end within `room`."""
         first, middle, last = (self.points[index] for index in (0, POINTS // 2, -1))
         slowing = (_slope(first, middle) - _slope(middle, last)) / ((last.size - first.size) / 2)  # Per byte grown.
-        return _slope(middle, last) < slowing * room
+        return _slope(middle, last) < slowing * (room + (last.size - middle.size) / 2)  # From that slope's center.
 
 
 class Trend:
