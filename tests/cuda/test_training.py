@@ -1,10 +1,13 @@
 """Plain loops on CUDA end with their controls' weights, in every strategy and layout, and through faults."""
 
+import os
+
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from paceline_core.strategies import STRATEGIES
+from tests.cuda import mock
 from tests.cuda.jobs import assert_same_weights, train
 from tests.support.runs import SERVER_WITH_GPU
 
@@ -37,6 +40,13 @@ def test_disturbed_training_equals_its_control(tmp_path, control, row, fault):
         is_repairable = strategy != "AllReduce" or row in ("ring-gloo", "shared-gpu")
         assert job.result["restarts"][0]["alone"] == (is_repairable and "fp16" not in script)
     assert "paceline warning" not in job.output
+
+
+@pytest.mark.skipif(mock.DEVICES not in os.environ, reason="machine: only the mock counts waits")
+def test_sharded_step_waits_once_with_and_without_offloading(tmp_path):
+    job = train(tmp_path, "waits", gradients={"maxNorm": 0.01})
+    assert job.code == 0, job.output
+    assert "waits: [1, 1, 1]" in job.output, job.output
 
 
 def test_hanging_worker_is_named_after_the_watchdog_has_aborted_its_victim(tmp_path):

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from paceline._torch import sharding
+from paceline._torch.device import upload
 from paceline._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline._torch.tensors import multiply_each, norm_each, stored, uncompiled
 from paceline.backends.sharded.layout import Layout
@@ -110,6 +111,8 @@ class ShardedOptimizer:
             return
         gradients = self._local_gradients()
         squares = self._squared_norms(gradients)
+        if any(gradient.is_cpu for gradient in gradients.values()):
+            squares = squares.cpu()  # With offloading, the check and the clipping share this one wait.
         if checks and (index := _first_not_finite(squares)) is not None:
             self._listener.not_finite(self, self.signature.parameters[index].name)
             self._hidden = [parameter.grad for parameter in self.parameters]
@@ -135,7 +138,7 @@ class ShardedOptimizer:
 
     def _squared_norms(self, gradients: dict[int, torch.Tensor]) -> torch.Tensor:
         """Return the squared norm of each parameter's whole gradient. All workers get the same values."""
-        squares = torch.zeros(len(self.parameters), dtype=torch.float64, device=self._device)
+        squares = torch.zeros(len(self.parameters), dtype=torch.float64, device="cpu")
         by_dtype: dict[torch.dtype, dict[int, torch.Tensor]] = {}
         for index, gradient in gradients.items():
             if not (self.chunks[index].is_owner and gradient.numel()):
@@ -144,9 +147,12 @@ class ShardedOptimizer:
                 squares[index] = torch.dot(gradient.view(-1), gradient.view(-1))  # This takes half as long as a norm.
             else:
                 by_dtype.setdefault(gradient.dtype, {})[index] = gradient
+        squares = upload(squares, self._device)
         for dtype, owned in by_dtype.items():
-            norms = norm_each(list(owned.values()), torch.float32 if dtype in HALVES else None)
-            squares[list(owned)] = torch.stack(norms).to(squares).square()
+            norms = torch.stack(norm_each(list(owned.values()), torch.float32 if dtype in HALVES else None))
+            norms = upload(norms, self._device) if norms.is_cpu else norms
+            indices = upload(torch.tensor(list(owned), device="cpu"), self._device)  # Indexing with a list would wait.
+            squares.index_copy_(0, indices, norms.to(squares).square())
         dist.all_reduce(squares)
         return squares
 
