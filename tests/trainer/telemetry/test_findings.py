@@ -259,3 +259,27 @@ def test_real_run_leads_with_its_slowdown(run, tmp_path, kind):
     assert expected.items() <= named(findings).items(), findings
     assert all(finding["advice"] in outcome.output for finding in findings)
     assert all(worker["samples_a_second"] and worker["input_size"] for worker in outcome.result["workers"])
+
+
+DELAYED_LOOP = """\
+import time, torch, paceline
+model = torch.nn.Linear(32, 4)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(3 * 60, 32))):
+    optimizer.zero_grad()
+    loss = model(x).square().mean()
+    time.sleep(0.1 + 0.15 * (paceline.rank() == 1))
+    loss.backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.exclusive
+@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+def test_delay_outside_the_model_names_its_worker_and_line(run, strategy):
+    outcome = run(DELAYED_LOOP, strategy=strategy, workers=3)
+    assert outcome.code == 0, outcome.output
+    findings = [each for each in outcome.result["findings"] if each["workers"]]
+    assert [(each["cause"], each["workers"], each["location"]["line"]) for each in findings] == [("script", [1], 7)]

@@ -197,13 +197,13 @@ KINDS = {kind: script for kind, (script, _) in SCRIPTS.items()} | {
     + DISTRIBUTE
     + LOOP.replace("loss.backward()", f"({BY_DATA}).backward()"),
 }
+TWO_MODELS = KINDS.pop("two models by turns")  # Its outcome depends on the moment of the kill.
 # The messages for scripts whose steps cannot be replayed.
 REFUSED = {
     "its own scheduler and average": "keeps averages of weights",
     "a mean over all workers": "makes collective calls",
     "batches of its own": "has no snapshot to resume from",
     "several steps with one batch": "makes several steps with one batch",
-    "two models by turns": "between two optimizers' updates",  # Only if the kill falls between them.
 }
 
 
@@ -231,12 +231,42 @@ def test_varied_scripts_resume_exactly_after_server_loss(tmp_path: Path, kind: s
     step = restart["step"] or 0
     if step % 6:
         assert f"step {step} is saved, including the shard of ps-{lost}" in outcome.output
-    elif kind == "two models by turns" and REFUSED[kind] not in outcome.output:
-        assert step >= 2 * (number - 1), "the checkpoint holds both models' updates before the one that was pending"
     elif kind in REFUSED:
         assert REFUSED[kind] in outcome.output
     else:
         assert step >= number, "it was killed just at a checkpoint, which holds every update"
+
+
+HOLD = """\
+        if step == 5 and not os.path.exists(os.environ["SEEN"] + "-released"):
+            wait_until_kept()
+            open(os.environ["SEEN"] + f"-held-{paceline.rank()}", "w").close()
+            while not os.path.exists(os.environ["SEEN"] + "-released"): time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("place", "step", "message"),
+    [
+        ("drawn", 8, "step 8 is saved, including the shard of ps-1"),
+        ("stepped", 6, "between two optimizers' updates"),
+    ],
+)
+def test_server_of_two_models_is_saved_only_after_both_updates(
+    tmp_path: Path, reference: Reference, place: str, step: int, message: str
+) -> None:
+    document = replicated_manifest(every=6, gradients={"maxNorm": 0.5})
+    runner = started(tmp_path, document, TWO_MODELS.replace(f'        dies("{place}")\n', HOLD))
+    awaited = "seen-held-0", "seen-held-1", "run/checkpoints/step-000000006/checkpoint.json"
+    killed_when(runner, "ps-1", lambda: all((tmp_path / name).exists() for name in awaited))
+    release(tmp_path)
+    outcome = ended(runner, tmp_path)
+    assert outcome.code == 0, outcome.output
+    assert message in outcome.output
+    assert [restart["step"] for restart in outcome.result["restarts"]] == [step]
+    assert outcome.result["weights_sha256"] == reference(document, TWO_MODELS).result["weights_sha256"]
 
 
 def _applies(log: Path) -> int:
