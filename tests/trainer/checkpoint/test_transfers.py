@@ -2,16 +2,20 @@
 
 import os
 import shutil
+import threading
+import tracemalloc
 from collections import Counter
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import obstore
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from paceline.backends.parameter_server.server import worker_connections
 from paceline.checkpoint import frozen_files, part_writer
-from paceline.checkpoint.commit import new_manifest, write_state
+from paceline.checkpoint.commit import Completion, new_manifest, write_state
 from paceline.checkpoint.frozen_files import FrozenFiles
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
@@ -20,7 +24,7 @@ from paceline.checkpoint.saved_tensors import SliceLoader
 from paceline.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
 from paceline.checkpoint.storage import lookup
 from paceline.checkpoint.storage.checkpoint_folder import Folder
-from paceline.files.content import Content
+from paceline.files.content import PIECE, Content
 from paceline.storage import object_store
 from paceline.transport.channel import Channel
 from paceline.transport.frames import FrameKind
@@ -181,6 +185,126 @@ def test_frozen_file_is_copied_without_links_and_written_again_if_it_is_gone(tmp
     shutil.rmtree(tmp_path / "3")
     with pytest.raises(ValueError, match="changed frozen weights while"):
         save(known, weight, tmp_path / "4", meanwhile=weight.zero_)
+
+
+@pytest.fixture
+def watched(monkeypatch):
+    """Return a function that starts a training with one frozen tensor, which counts as large."""
+    monkeypatch.setattr(frozen_files, "COPIED_BYTES", -1)
+
+    def start(tensor):
+        known = FrozenFiles()
+        known.watch(frozen_files.divide("ps-0.0", {"weight": tensor}))
+        return known
+
+    return start
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: torch.randn(4 * PIECE),
+        lambda: torch.randn(PIECE + 1).bfloat16(),
+        lambda: torch.arange(9, dtype=torch.int8)[1:],
+        lambda: torch.randn(3, 5).t(),
+        lambda: torch.tensor(True),
+        lambda: torch.empty(0),
+    ],
+    ids=["large", "odd", "unaligned", "transposed", "scalar", "empty"],
+)
+def test_first_save_streams_constant_weights_in_bounded_memory(tmp_path, monkeypatch, watched, make):
+    weight = make()
+    copied = save(FrozenFiles(), weight, tmp_path / "copied")
+    monkeypatch.setattr(part_writer, "copy", lambda _: pytest.fail("the weight was copied"))
+    tracemalloc.start()  # The pieces are NumPy arrays, which it sees.
+    try:
+        streamed = save(watched(weight), weight, tmp_path / "streamed")
+        assert tracemalloc.get_traced_memory()[1] < 6 * PIECE
+    finally:
+        tracemalloc.stop()
+    assert streamed.read_bytes() == copied.read_bytes()
+
+
+def test_moving_average_is_copied_for_every_save(tmp_path, watched):
+    known = watched(teacher := torch.zeros(8))
+    for step in (1, 2):
+        file = save(known, teacher.data.fill_(step), tmp_path / str(step), meanwhile=teacher.zero_)
+        assert load_file(file)["weight"].tolist() == [step] * 8
+
+
+def test_change_during_a_slow_write_fails_the_save_even_if_undone_and_the_next_copies(tmp_path, monkeypatch, watched):
+    known = watched(weight := torch.ones(8))
+    has_continued = threading.Event()
+
+    def write(*arguments, original=Folder.write):
+        has_continued.wait()
+        weight.neg_()
+        file = original(*arguments)
+        weight.neg_()
+        return file
+
+    monkeypatch.setattr(Folder, "write", write)
+    monkeypatch.setattr(part_writer, "WRITING", 1)
+    coordinator = launch(Role.COORDINATOR, checkpoint={"everySteps": 100})
+    completion = Completion(coordinator, Folder(tmp_path), 2, 1, set, dict, record := Mock())
+    completion.begin(1)
+    writer = part_writer.PartWriter(0, Folder(tmp_path), lambda each: each.progress or completion.add_part(0, each))
+    [file] = frozen_files.divide("ps-0.0", {"weight": weight})
+    part = part_writer.Part(1, 0, 1, 1, {}, (), None, [known.take(file, part_writer.copy)])
+    writer.stream([part], timeout=0)
+    has_continued.set()
+    writer.write(1, part)
+    writer.close()
+    completion.close()
+    assert "changed frozen weights while" in record.failed.call_args.args[0]
+    assert completion.is_owed
+    assert load_file(save(known, weight, tmp_path / "next"))["weight"].tolist() == [1] * 8
+
+
+MERGED_ADAPTER = """
+import os, signal, time, torch, paceline
+from paceline.checkpoint import frozen_files, part_writer
+frozen_files.COPIED_BYTES = frozen_files.FILE_BYTES = 0
+def copy(value, original=part_writer.copy):
+    assert getattr(value, "ndim", 0) != 3, "the base was copied"
+    return original(value)
+part_writer.copy = copy
+model = torch.nn.Linear(2, 2)
+model.base = torch.nn.Parameter(torch.full((2, 2, 2), 7.0), requires_grad=False)
+model.teacher = torch.nn.Parameter(torch.zeros(2), requires_grad=False)
+if "fsdp2" in KIND:
+    from torch.distributed.fsdp import fully_shard
+    torch.distributed.init_process_group("gloo")
+    fully_shard(model)
+model, optimizer = paceline.distribute(model, torch.optim.SGD([model.weight, model.bias]))
+is_resumed = paceline.completed_steps() > 0
+for step, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.ones(8, 2))), 900):
+    if is_resumed:
+        break
+    optimizer.zero_grad()
+    model(x).sum().backward()
+    optimizer.step()
+    model.teacher.data.add_(1)
+    if step == 2 and "sigterm" in KIND:
+        os.kill(os.getpid(), signal.SIGTERM)
+    elif step == 2:
+        break
+    time.sleep(0.02)
+model.base.data.add_(1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["ring", "fsdp2", "ring-sigterm", "fsdp2-sigterm"])
+@pytest.mark.sweep_except("ring")
+def test_streamed_checkpoint_has_the_teacher_of_its_step_and_the_base_before_a_merge(run, tmp_path, kind):
+    policy = {"everySteps": 1000 if "sigterm" in kind else 3, "to": str(tmp_path / "saved")}
+    outcome = run(MERGED_ADAPTER.replace("KIND", repr(kind)), strategy="AllReduce", checkpoint=policy)
+    assert (outcome.code, outcome.result["failed_saves"]) == (0, 0), outcome.output
+    [folder] = [file.parent for file in (tmp_path / "saved").rglob("checkpoint.json")]
+    assert lookup.problems(Folder(folder), manifest := Folder(folder).manifest()) == []
+    saved = {(key, each.mean().item()) for file in folder.glob("*frozen*") for key, each in load_file(file).items()}
+    assert saved == {("base", 7), ("teacher", manifest.step)}
 
 
 def test_frozen_files_stay_small_enough_to_copy(monkeypatch):

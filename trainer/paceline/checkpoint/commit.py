@@ -23,7 +23,7 @@ from paceline.checkpoint.manifest import (
     Manifest,
     StoredFile,
 )
-from paceline.checkpoint.part_report import OBJECTS_FILE, SHARD, TABLES_KIND, PartReport, check_file
+from paceline.checkpoint.part_report import FROZEN_CHANGED, OBJECTS_FILE, SHARD, TABLES_KIND, PartReport, check_file
 from paceline.checkpoint.record import CheckpointRecord
 from paceline.checkpoint.storage import folder_probe, lookup
 from paceline.checkpoint.storage.checkpoint_folder import reason
@@ -96,7 +96,7 @@ class Completion:
         self._pending: PendingCheckpoint | None = None
         self._gone = set[int]()  # Workers that are not waited for.
         self._last_states: dict[int, bytes | memoryview] = {}  # For workers that have left.
-        # The latest checkpoint was abandoned because a worker was lost, so another is due at once.
+        # A lost worker or changed frozen weights ended the latest checkpoint, so another is due at once.
         self.is_owed = False
         self._lock = threading.Lock()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -139,7 +139,7 @@ class Completion:
         """Handle a process's report that it wrote its part or failed to. Raises ProtocolError."""
         if report.error is not None:
             why = printable(report.error, REASON_LENGTH)
-            self._jobs.put(lambda: self._abandon(report.step, f"{self._writer(ordinal)}: {why}"))
+            self._jobs.put(lambda: self._part_failed(report.step, ordinal, why))
             return
         files = list(report.files or ())
         try:
@@ -210,6 +210,10 @@ class Completion:
 
     def _writer(self, ordinal: int) -> str:
         return f"worker-{ordinal}" if self._launch.spec.ring else f"ps-{ordinal}"
+
+    def _part_failed(self, step: int, ordinal: int, why: str) -> None:
+        self.is_owed |= FROZEN_CHANGED in why and self.makes(step)
+        self._abandon(step, f"{self._writer(ordinal)}: {why}")
 
     def _part_written(self, step: int, ordinal: int, files: list[StoredFile], versions: tuple[int, ...]) -> None:
         pending = self._pending

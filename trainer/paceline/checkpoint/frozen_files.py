@@ -2,36 +2,47 @@
 
 A file's bytes follow from its tensors alone. So a resume can hash the weights that the script has loaded, and need not
 open a file that has the same checksum.
+
+Large weights that have not changed since paceline.distribute() are streamed from the model, without a copy. The bytes
+that are written must have the fingerprint from the checkpoint's instant, which also reveals a change that was undone.
 """
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import torch
 
 from paceline.checkpoint.manifest import FROZEN, StoredFile
+from paceline.checkpoint.part_report import FROZEN_CHANGED
 from paceline.checkpoint.progress import ProgressReporter
 from paceline.checkpoint.restore import Restored
 from paceline.checkpoint.storage.location import Advance, CheckpointLocation
-from paceline.files.content import Content
 from paceline.model import tensor_files
 from paceline.model.signature import Signature
-from paceline.model.weight_checksum import fingerprints
+from paceline.model.weight_checksum import checksums, fingerprinted_pieces, fingerprints
 from paceline.storage import daemon_threads
 
 FILE_BYTES = 256 << 20  # A changed tensor rewrites its file, and S3 copies at most 5 GB in one request.
 LARGE_BUFFER = 1 << 20  # A buffer of this many bytes is usually constant: a mask, or quantized weights.
+COPIED_BYTES = 64 << 20  # Frozen weights up to this size are copied, so that training need not wait for storage.
 THREADS = 4
 Tensors = Mapping[str, torch.Tensor]
+
+
+class Fingerprint(NamedTuple):
+    """A value that changes with any bit of a file."""
+
+    header: object
+    sums: dict[str, list[int]]
 
 
 class Stored(NamedTuple):
     """The newest copy of a file, and the fingerprint of its tensors."""
 
-    fingerprint: object
+    fingerprint: Fingerprint
     location: CheckpointLocation
     file: StoredFile
 
@@ -44,36 +55,60 @@ class FrozenFile:
     tensors: Tensors
     metadata: Mapping[str, str] = field(default_factory=dict)
 
-    def fingerprint(self) -> object:
-        """Return a value that changes with any bit of the file. It is computed on the tensors' device."""
+    def fingerprint(self) -> Fingerprint:
+        """Compute the fingerprint on the tensors' device."""
         layout = [(key, each.shape, each.dtype) for key, each in self.tensors.items()]
-        return layout, self.metadata, fingerprints(self.tensors)
+        return Fingerprint((layout, self.metadata), fingerprints(self.tensors))
+
+    def checksums(self) -> set[tuple[str, int]]:
+        """Return each key with its tensor's checksum, which is faster than a fingerprint, but misses some changes."""
+        return set(zip(self.tensors, checksums([*self.tensors.values()]).tolist(), strict=True))
 
 
 @dataclass(frozen=True)
 class FrozenPart:
-    """One file of a checkpoint in progress. With an `earlier` copy, its tensors are the model's live ones."""
+    """One file of a checkpoint in progress."""
 
     name: str
     tensors: Tensors
-    content: Content
-    fingerprint: object
-    earlier: Stored | None
+    metadata: Mapping[str, str]
+    fingerprint: Fingerprint
+    is_live: bool  # The tensors are the model's own, and not copies.
     known: dict[str, Stored]
+    on_change: Callable[[], None]
+
+    @property
+    def nbytes(self) -> int:
+        """Return the size of the file."""
+        return tensor_files.content(self.tensors, self.metadata).nbytes
+
+    def earlier(self) -> Stored | None:
+        """Return the stored file with the same values, if there is one."""
+        stored = self.known.get(self.name)
+        return stored if stored is not None and stored.fingerprint == self.fingerprint else None
 
     def link(self, where: CheckpointLocation) -> StoredFile | None:
         """Link the earlier copy into a checkpoint, or return None if there is none to link."""
-        if self.earlier is None or not where.link(self.earlier.location, self.earlier.file):
+        earlier = self.earlier()
+        if earlier is None or not (earlier.location == where or where.link(earlier.location, earlier.file)):
             return None
-        self.known[self.name] = self.earlier._replace(location=where)
-        return self.earlier.file
+        self.known[self.name] = earlier._replace(location=where)
+        return earlier.file
 
     def write(self, where: CheckpointLocation, progress: ProgressReporter) -> StoredFile:
         """Write the file. Raises a storage error, or ValueError if live tensors have changed meanwhile."""
+        written: dict[str, list[int]] = {}
+
+        def read(key: str) -> Iterator[memoryview]:
+            written[key] = []  # A retried upload reads the tensor again.
+            return fingerprinted_pieces(self.tensors[key], written[key])
+
         self.known.pop(self.name, None)
-        file = where.write(self.name, self.content, progress.advance)
-        if self.earlier is not None and file != self.earlier.file:
-            raise ValueError(f"the script changed frozen weights while {self.name} was written")
+        content = tensor_files.content(self.tensors, self.metadata, read if self.is_live else None)
+        file = where.write(self.name, content, progress.advance)
+        if self.is_live and written != self.fingerprint.sums:
+            self.on_change()
+            raise ValueError(FROZEN_CHANGED)
         self.known[self.name] = Stored(self.fingerprint, where, file)
         return file
 
@@ -83,17 +118,21 @@ class FrozenFiles:
 
     def __init__(self) -> None:
         self._known: dict[str, Stored] = {}
+        self._initial: set[tuple[str, int]] = set()  # The checksums of the tensors that may be streamed.
+
+    def watch(self, files: Sequence[FrozenFile]) -> None:
+        """Record a model's values before it trains, to tell constant weights from those of a moving average."""
+        if sum(tensor.nbytes for file in files for tensor in file.tensors.values()) > COPIED_BYTES:
+            with suppress(TypeError, RuntimeError):  # A tensor that cannot be read fails the save, not the training.
+                self._initial.update(*(file.checksums() for file in files))
 
     def take(self, file: FrozenFile, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
-        """Return a file's part in a checkpoint. Its tensors are copied only if they have changed."""
-        fingerprint = file.fingerprint()
-        earlier = self._known.get(file.name)
+        """Return a file's part in a checkpoint. Its tensors are copied unless they can be linked or streamed."""
         tensors = {key: tensor.detach() for key, tensor in file.tensors.items()}
-        if earlier is None or earlier.fingerprint != fingerprint:
-            earlier = None
-            tensors = {key: copy(tensor) for key, tensor in tensors.items()}
-        content = tensor_files.content(tensors, file.metadata)
-        return FrozenPart(file.name, tensors, content, fingerprint, earlier, self._known)
+        part = FrozenPart(file.name, tensors, file.metadata, file.fingerprint(), True, self._known, self._initial.clear)
+        if part.earlier() or (file.name not in self._known and self._initial and file.checksums() <= self._initial):
+            return part
+        return replace(part, tensors={key: copy(tensor) for key, tensor in tensors.items()}, is_live=False)
 
     def retake(self, part: FrozenPart, newer: Tensors, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
         """Return a whole model's part with those of the `newer` tensors that belong to it."""

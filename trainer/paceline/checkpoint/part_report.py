@@ -9,6 +9,7 @@ from paceline.checkpoint.manifest import FROZEN, StoredFile
 from paceline.transport.messages import Message
 
 SHA256 = re.compile(r"[0-9a-f]{64}")
+FROZEN_CHANGED = "the script changed frozen weights while they were written; the next save copies them first"
 SHARD = "shard-"  # The start of the names of a sharded model's files.
 TABLES_KIND = "tables"  # Beside `parameters` and `optimizer`, in the names of a server's files.
 OBJECTS_FILE = ".objects.safetensors"  # The end of the name of a worker's file with the shards of registered objects.

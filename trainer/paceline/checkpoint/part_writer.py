@@ -11,9 +11,12 @@ during a save.
 import logging
 import queue
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -85,7 +88,7 @@ class PartWriter:
     """The background checkpoint writer of one process.
 
     `report` receives a report for each step: the files once every optimizer group's part is written, or the error.
-    The caller's thread only queues copies. The `checkpoint-part` thread writes them and calls `report`.
+    The caller's thread only queues parts. The `checkpoint-part` thread writes them and calls `report`.
     """
 
     def __init__(self, ordinal: int, root: CheckpointLocation, report: Callable[[PartReport], None]) -> None:
@@ -95,13 +98,33 @@ class PartWriter:
         self._files: dict[int, list[StoredFile]] = {}  # By step, until all optimizer groups are written.
         self._versions: dict[int, dict[int, int]] = {}
         self._progress = ProgressReporter()
-        self._jobs: queue.SimpleQueue[tuple[int, Writable | str] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._streamed = threading.Event()
+        self._streamed.set()
+        self._waited = 0.0
         self._thread = threading.Thread(target=self._run, name="checkpoint-part", daemon=True)
         self._thread.start()
 
     def write(self, step: int, part: Writable | str) -> None:
         """Queue a part for writing. A string is the reason why the copy failed, and is reported as an error."""
-        self._jobs.put((step, part))
+        self._jobs.put(partial(self._write, step, part))
+
+    def stream(self, parts: Sequence[Writable | str], timeout: float | None) -> None:
+        """Write the frozen files that have neither a copy nor a stored version, ahead of the rest of their parts.
+
+        The caller waits, so that its script cannot change them, for example by merging an adapter. All calls together
+        wait for `timeout` seconds at most. The write then continues in the background, where a change fails the save.
+        """
+        taken = [part for part in parts if not isinstance(part, str)]
+        files = [file for part in taken for file in part.frozen if file.is_live and not file.earlier()]
+        if not files:
+            return
+        if self._streamed.is_set():
+            self._streamed.clear()
+            self._jobs.put(partial(self._stream, taken[0].step, files))
+        began = time.monotonic()
+        self._streamed.wait(None if timeout is None else max(0.0, timeout - self._waited))
+        self._waited += time.monotonic() - began
 
     def progress(self, step: int) -> ProgressReporter:
         """Return the count of the bytes that this process writes for a step."""
@@ -116,13 +139,20 @@ class PartWriter:
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
-            step, part = job
-            try:
-                report = self._failed(step, part) if isinstance(part, str) else self._written(part)
-            except Exception as error:  # A failed save must not stop the training.
-                report = self._failed(step, reason(error))
-            self._try_to_report(report)
-            del job, part  # Otherwise the copy would stay in memory until the next job arrives.
+            job()
+            del job  # Otherwise the copy would stay in memory until the next job arrives.
+
+    def _stream(self, step: int, files: Sequence[FrozenPart]) -> None:
+        with suppress(Exception):  # `_write` tries the missing files again, and reports the error.
+            _write_files({}, files, lookup.of_step(self._root, step), self.progress(step))
+        self._streamed.set()
+
+    def _write(self, step: int, part: Writable | str) -> None:
+        try:
+            report = self._failed(step, part) if isinstance(part, str) else self._written(part)
+        except Exception as error:  # A failed save must not stop the training.
+            report = self._failed(step, reason(error))
+        self._try_to_report(report)
 
     def _try_to_report(self, report: PartReport | None) -> None:
         try:
@@ -192,12 +222,18 @@ def write_part(
     contents = part.contents(ordinal)
     if part.signature is not None:
         contents[f"pair-{part.pair}.json"] = Content.of(json_text.dumps(part.signature).encode())
+    return files + _write_files(contents, part.frozen, where, progress)
+
+
+def _write_files(
+    contents: Mapping[str, Content], frozen: Sequence[FrozenPart], where: CheckpointLocation, progress: ProgressReporter
+) -> list[StoredFile]:
     where.check_replaceable()  # Parts are written without waiting for `begin`, which another process calls.
-    links = list(daemon_threads.map_ahead(lambda file: file.link(where), part.frozen, LINKING))
-    unlinked = [file for file, link in zip(part.frozen, links, strict=True) if link is None]
-    progress.expect(sum(each.nbytes for each in (*contents.values(), *(file.content for file in unlinked))))
-    files += daemon_threads.map_ahead(
-        lambda name: where.write(name, contents[name], progress.advance), contents, WRITING
+    links = list(daemon_threads.map_ahead(lambda file: file.link(where), frozen, LINKING))
+    unlinked = [file for file, link in zip(frozen, links, strict=True) if link is None]
+    progress.expect(sum(each.nbytes for each in contents.values()) + sum(file.nbytes for file in unlinked))
+    files = list(
+        daemon_threads.map_ahead(lambda name: where.write(name, contents[name], progress.advance), contents, WRITING)
     )
     files += daemon_threads.map_ahead(lambda file: file.write(where, progress), unlinked, WRITING)
     return [*files, *filter(None, links)]

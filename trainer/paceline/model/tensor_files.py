@@ -1,6 +1,6 @@
 """Stream tensors on any device to and from safetensors files, a few megabytes at a time."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import numpy
 import torch
@@ -11,11 +11,18 @@ from paceline.model.signature import TensorInfo
 from paceline.model.tensor_bytes import memory, storable
 
 
-def content(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None) -> Content:
-    """Return a file with these tensors, which are read while it is written. Tied ones are each stored in full."""
+def content(
+    tensors: Mapping[str, torch.Tensor],
+    metadata: Mapping[str, str] | None = None,
+    read: Callable[[str], Iterator[memoryview]] | None = None,
+) -> Content:
+    """Return a file with these tensors, which are read while it is written. Tied ones are each stored in full.
+
+    `read` replaces the function that yields the bytes of the named tensor.
+    """
     stored = {name: storable(tensor.detach()) for name, tensor in tensors.items()}
     infos = [TensorInfo(name, tuple(each.shape), _dtype(each)) for name, each in stored.items()]
-    return safetensors_files.encode(infos, lambda name: _pieces(stored[name]), metadata)
+    return safetensors_files.encode(infos, read or (lambda name: _pieces(stored[name])), metadata)
 
 
 def raw(tensor: torch.Tensor) -> torch.Tensor:

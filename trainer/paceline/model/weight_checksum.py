@@ -1,12 +1,14 @@
 """Checksums of the weights, which show whether all workers hold the same model, and whether a tensor has changed."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TypeVar
 
 import numpy
 import torch
+from numpy.typing import NDArray
 
+from paceline._torch.device import beside_captures
 from paceline._torch.sharding import local
 from paceline.model import tensor_files
 from paceline.model.tensor_bytes import storable
@@ -40,8 +42,7 @@ def fingerprints(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, list[int]]:
         by_device.setdefault(tensor.device, {})[key] = storable(tensor.detach())
     result: dict[Key, list[int]] = {}
     for device, own in by_device.items():
-        count = min(WORDS, max(each.nbytes for each in own.values()))
-        weights = torch.from_numpy(numpy.random.PCG64(0).random_raw(count).view(numpy.int64)).to(device)
+        weights = torch.from_numpy(_weights(max(each.nbytes for each in own.values()))).to(device)
         wide = torch.empty_like(weights)
         sums = {
             key: [wide[: len(chunk)].copy_(chunk).mul_(weights[: len(chunk)]).sum() for chunk in _words(each)]
@@ -50,6 +51,23 @@ def fingerprints(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, list[int]]:
         values = iter(torch.stack([each for chunks in sums.values() for each in chunks]).tolist())
         result |= {key: list(islice(values, len(chunks))) for key, chunks in sums.items()}
     return result
+
+
+def fingerprinted_pieces(tensor: torch.Tensor, fingerprint: list[int]) -> Iterator[memoryview]:
+    """Yield a tensor's bytes as small copies on the host, and append the sums of those copies to `fingerprint`."""
+    weights = _weights(tensor.nbytes)
+    with beside_captures():
+        chunks = _words(storable(tensor))
+    for chunk in chunks:
+        with beside_captures():
+            words = numpy.from_dlpack(chunk.cpu()).copy()
+        fingerprint.append(int(numpy.einsum("i,i", words, weights[: len(words)])))
+        if len(words):
+            yield words.view(numpy.uint8).data
+
+
+def _weights(nbytes: int) -> NDArray[numpy.int64]:
+    return numpy.random.PCG64(0).random_raw(min(WORDS, nbytes)).view(numpy.int64)
 
 
 def _words(tensor: torch.Tensor) -> Sequence[torch.Tensor]:

@@ -64,9 +64,14 @@ class WholeState:
             self._filled[number] = None
 
     def added(self) -> None:
-        """Take the newest group's weights, after worker 0's broadcast, as the restored state."""
-        if len(self._groups) - 1 in self._filled:
-            self._filled[len(self._groups) - 1] = self._checksums(len(self._groups) - 1)
+        """Take the newest group's weights, after worker 0's broadcast, as its initial or restored state."""
+        number = len(self._groups) - 1
+        if number in self._filled:
+            self._filled[number] = self._checksums(number)
+        if self._launch.ordinal == 0 and self._launch.spec.checkpoint is not None:
+            group = self._groups[number]
+            files = group_checkpoint.frozen_files_of(group.model, group.optimizer, self._signatures[number], number)
+            self._frozen.watch(files)
 
     def restore_again(self, restored: Restored) -> None:
         """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""
@@ -83,8 +88,8 @@ class WholeState:
         """Return one group's frozen parameters and buffers."""
         return [*group_checkpoint.untrained(self._groups[number].model, self._signatures[number]).values()]
 
-    def checkpoint_due(self) -> None:
-        """Copy this worker's share of every group."""
+    def checkpoint_due(self) -> list[Part | str]:
+        """Copy and return this worker's share of every group."""
         self._follow_structure()
         self._copies.clear()
         for number in range(len(self._groups)):
@@ -93,6 +98,7 @@ class WholeState:
         self._states = [TensorWatcher(partial(_state_tensors, group.optimizer)) for group in self._groups]
         if self._launch.ordinal == 0 and not any(isinstance(part, str) for part in self._copies):
             self._late = [UntrainedWatcher(partial(self.untrained, number)) for number in range(len(self._groups))]
+        return self._copies
 
     def take_parts(self, with_changes: bool) -> list[Part | str]:
         """Return the copies, with or without what the script has changed since the step."""

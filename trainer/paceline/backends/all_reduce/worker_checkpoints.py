@@ -21,14 +21,15 @@ from paceline.recovery.resume import Resume
 from paceline_core.errors import UsageError
 from paceline_core.launch import NEWEST
 
+STREAM_SECONDS = 60.0  # The longest that training waits for frozen weights to be written.
 MAX_STEPS_PER_BATCH = 16  # A checkpoint waits for this many steps, in a script that makes many with one batch.
 
 
 class TrainedState(Protocol):
     """The models and optimizers that a worker saves."""
 
-    def checkpoint_due(self) -> None:
-        """Handle the end of a step for which a checkpoint is due. More steps may follow with the same batch."""
+    def checkpoint_due(self) -> Sequence[Writable | str]:
+        """Return the parts that are taken at the end of a checkpoint's step. More steps may use the same batch."""
 
     def take_parts(self, with_changes: bool) -> Sequence[Writable | str]:
         """Return a copy of this worker's share of each group, or why there is none, when the snapshot is captured."""
@@ -155,7 +156,7 @@ class WorkerCheckpoints:
         if self._writer is not None and (self._stepped or step >= self._save_checks.next_step):
             self._clock.enter("checkpoint")
             if self._stepped or self._is_due(step):
-                self._state.checkpoint_due()
+                self._stream(self._state.checkpoint_due())
                 self._stepped.add(number)
             self._clock.enter("other")
         self._resume.step_ended(number, step if self._stepped else 0, self._last)
@@ -166,6 +167,7 @@ class WorkerCheckpoints:
         self._clock.enter("checkpoint")
         self._parts = ()  # Free those of an earlier instant first.
         self._parts = self._state.take_parts(with_changes)
+        self._stream(self._parts)
         self._clock.enter(phase)
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
@@ -186,6 +188,11 @@ class WorkerCheckpoints:
         if self._writer is not None:
             self._resume.script_ended()
             self._writer.close()
+
+    def _stream(self, parts: Sequence[Writable | str]) -> None:
+        """Wait for frozen weights that have no copy, but not until the other workers' next collective times out."""
+        if self._writer is not None:
+            self._writer.stream(parts, None if self._last else min(STREAM_SECONDS, self._launch.step_limit / 2))
 
     def _steps_again(self, number: int) -> bool:
         """Return True if a step reuses the previous step's batch, so that the checkpoint must wait for it."""

@@ -136,6 +136,8 @@ class ShardedBackend(TrainingBackend):
             self._state.share_with_replicas(group, device)
         else:
             setup.spread_to_replicas([*group.parameters, *group.frozen.values(), *group.buffers().values()], device)
+        if launch.spec.checkpoint is not None:
+            self._state.watch_frozen(number)
         self.resume.object_added()
         self.telemetry.clock.end_step()
 

@@ -48,9 +48,10 @@ class ShardedState:
         self._aside: dict[str, Held] = {}  # The tensors that the newest snapshot refers to, until they are copied.
         self._loaded: dict[int, dict[str, int]] = {}  # The checksums of each group that was restored.
 
-    def checkpoint_due(self) -> None:
-        """Copy the buffers, because the snapshot may be captured only after the next forward pass."""
+    def checkpoint_due(self) -> list[ShardPart]:
+        """Copy only the buffers, because the snapshot may be captured only after the next forward pass."""
         self._buffers = [{name: each.clone() for name, each in group.buffers().items()} for group in self._groups]
+        return []
 
     def release(self) -> None:
         """Drop those copies."""
@@ -60,6 +61,10 @@ class ShardedState:
         """Work out this worker's chunks of a new group, while the process groups exist."""
         for held in self.model_tensors(group).values():
             self._chunk(held)
+
+    def watch_frozen(self, number: int) -> None:
+        """Record a group's frozen chunks before it trains."""
+        self._frozen.watch(self._model_chunks(number, self.model_tensors(self._groups[number]))[1])
 
     def take_parts(self, with_changes: bool) -> list[ShardPart | str]:
         """Copy this worker's chunks of each group, or return why that failed."""
