@@ -1,6 +1,5 @@
 """Run one shard as a service: build its parts, poll them, and rescue the shard of a lost server."""
 
-import logging
 import math
 import os
 import threading
@@ -43,8 +42,6 @@ from paceline_core.events import (
     Wanted,
 )
 from paceline_core.launch import Launch
-
-log = logging.getLogger("paceline")
 
 
 class ParameterService(ServerShell):

@@ -108,7 +108,6 @@ class Exchange:
         self.tables = tables
         self.launch = launch
         self.group = group
-        self._observer = observer
         self._encode = encode
         self._called = called
         self._greatest_delay = launch.spec.knobs.greatest_delay

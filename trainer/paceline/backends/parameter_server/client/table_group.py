@@ -98,7 +98,6 @@ class TableGroup:
         telemetry: WorkerTelemetry,
         on_gradient: Callable[[torch.Tensor], None],
     ) -> None:
-        self._signature = signature
         self._layout = RowLayout(signature, servers)
         self._pending = pending
         self.readbacks = pending.readbacks
