@@ -77,7 +77,7 @@ class Transfer:
             return None
         total = sum(part.total for part in parts) if self._total is None else self._total
         done = min(total, sum(part.done for part in parts))  # Retries and a changed layout count bytes twice.
-        left = math.ceil(self.seconds * (total - done) / max(done, 1))
+        left = math.ceil(self.seconds * (total - done) / done) if done else 0
         operation = "saving" if self._total is None else "restoring"
         remaining = f", about {f'{left} s' if left < 120 else f'{left // 60} min'} left" if left else ""
         message = f"{operation} step {self.step}: {size_text(done)} of {size_text(total)}{remaining}"

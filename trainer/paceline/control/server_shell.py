@@ -1,6 +1,5 @@
 """The base class of parameter servers and the all-reduce coordinator: HTTP pages, the poll loop and the shutdown."""
 
-import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -39,7 +38,6 @@ ALL_SKIPPED = (
     "the training applied no update%s, because all %d had gradients that were not finite; check the inputs, the "
     "loss, and the initial values of parameters and buffers, which to_empty() leaves undefined"
 )
-log = logging.getLogger("paceline")
 
 
 class ServerShell(ABC):

@@ -28,7 +28,6 @@ from paceline_core.launch import Role
 from paceline_core.results_policy import is_stored
 from paceline_core.spec import MAX_WORKERS
 
-FIRST = f"{Role.WORKER}-0"
 LATEST = "latest"
 RUN = "run.json"
 CLOSED = "closed"  # No later training resumes the one that has this file.
