@@ -151,8 +151,8 @@ class ShardedOptimizer:
         for dtype, owned in by_dtype.items():
             norms = torch.stack(norm_each(list(owned.values()), torch.float32 if dtype in HALVES else None))
             norms = upload(norms, self._device) if norms.is_cpu else norms
-            indices = upload(torch.tensor(list(owned), device="cpu"), self._device)  # Indexing with a list would wait.
-            squares.index_copy_(0, indices, norms.to(squares).square())
+            indices = torch.tensor(list(owned), dtype=torch.int64, device="cpu")  # Indexing with a list would wait.
+            squares.index_copy_(0, upload(indices, self._device), norms.to(squares).square())
         dist.all_reduce(squares)
         return squares
 
