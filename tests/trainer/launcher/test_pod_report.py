@@ -103,6 +103,16 @@ def test_saved_report_cannot_write_outside_its_run_folder(tmp_path: Path) -> Non
     assert {path.name for path in tmp_path.rglob("*.*")} == {"manifest.yaml", "result.json", "worker-0.log"}
 
 
+def test_saved_report_names_the_hanging_worker_and_not_its_aborted_victim() -> None:
+    files = {
+        "manifest.yaml": manifest(["python"]),
+        "status.json": {"workers": [{"worker": 0}], "explanation": {"cause": "hang", "message": "worker-1 hangs"}},
+        "worker-0.json": {"code": 134, "failure": {"replica": "worker-0", "message": "exited with code 134"}},
+    }
+    run = saved_reports.to_run({name: json.dumps(value).encode() for name, value in files.items()})
+    assert run.snapshot().message == "worker-1 hangs"
+
+
 def test_bounded_step_log_keeps_the_newest_whole_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_log, "RECENT_BYTES", 1000)
     log = step_log.StepLog(str(tmp_path), is_bounded=True)

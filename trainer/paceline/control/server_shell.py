@@ -109,9 +109,7 @@ class ServerShell(ABC):
             script_warnings.warn(NO_UPDATE)
 
     def _live_status(self) -> dict[str, Any]:
-        current = status.current(self.plane, self.stalls.current)
-        current.explanation = self.stalls.explanation
-        return current.to_json()
+        return status.current(self.plane, self.stalls.current, self.stalls.explanation).to_json()
 
     def _open(self) -> None:
         """Start accepting connections."""
@@ -130,7 +128,7 @@ class ServerShell(ABC):
         """Close the step log, write the trace and release the rest, once all connections are closed."""
 
     def _write_status(self, folder: Path, retries: bool = True) -> None:
-        text = json_text.dumps(status.current(self.plane).to_json(), indent=1)
+        text = json_text.dumps(status.current(self.plane, None, self.stalls.explanation).to_json(), indent=1)
         write = partial((folder / "status.json").write_text, text)
         retry_on_full_disk(write, lambda: not retries or bool(self.termination))
         with suppress(OSError):  # The profile is only informational.

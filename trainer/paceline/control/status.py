@@ -9,6 +9,7 @@ from paceline.control.member import Activity, Member
 from paceline.control.plane import ControlPlane
 from paceline.control.worker_loss import Situation
 from paceline_core.diagnosis.findings import Finding, names
+from paceline_core.failures.states import Explanation
 from paceline_core.number_ranges import ranges
 from paceline_core.status import BriefFinding, LostWorker, StallStatus, Status, Summary, WorkerStatus
 
@@ -17,7 +18,7 @@ FINDINGS = 2  # The most findings in a summary.
 DONE_LENGTH = 500  # The most characters in a summary's list of finished workers.
 
 
-def current(plane: ControlPlane, stall: StallStatus | None = None) -> Status:
+def current(plane: ControlPlane, stall: StallStatus | None = None, explanation: Explanation | None = None) -> Status:
     """Return the body of /status."""
     finished = plane.finished
     status = plane.statistics.status(is_running=not finished)
@@ -34,6 +35,7 @@ def current(plane: ControlPlane, stall: StallStatus | None = None) -> Status:
     status.gpu_unused = plane.gpu_unused
     status.uptime_seconds = time.monotonic() - plane.started
     status.stall = stall
+    status.explanation = explanation
     if plane.launch.spec.checkpoint is not None and not plane.native:
         status.checkpoint = plane.checkpoints.status(status.version)
     plane.finiteness.fill(status)

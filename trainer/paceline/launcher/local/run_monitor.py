@@ -266,10 +266,9 @@ class RunMonitor:
         for replica in replicas:
             if replica.code():
                 replica.drain(1)
-        self._history.observe(self._last_status())
         status = self._last_status()
-        stall = {"explanation": (self._status or {}).get("explanation")}  # Only a live status has it.
-        return root_cause(replicas, self._history.retries_errors, status and status | stall)
+        self._history.observe(status)
+        return root_cause(replicas, self._history.retries_errors, status)
 
     def _check_run(self) -> dict[str, Any] | None:
         replicas = self._processes.replicas

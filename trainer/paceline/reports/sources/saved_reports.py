@@ -9,6 +9,7 @@ import hashlib
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 
 from pydantic import Field, ValidationError
@@ -22,8 +23,12 @@ from paceline.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
 from paceline.reports.status_answer import Answer
 from paceline.telemetry import json_text
 from paceline_core.errors import SpecError, StoreRefused, StoreUnreachable
+from paceline_core.failures.explanation import explain
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import End, Explanation
 from paceline_core.launch import Role, replicas
 from paceline_core.spec import DistributedTraining, TrainingSpec
+from paceline_core.status import Status
 
 FOLDER = "reports"
 LATEST = "latest"
@@ -81,6 +86,8 @@ def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
         "training": training.metadata.name,
         "error": failed[0].failure.model_dump() if failed and failed[0].failure and phase != "Succeeded" else None,
     }
+    if result["error"]:
+        result["explanation"] = asdict(_explanation(failed[0], files.get(STATUS, b"")))
     contents = {name: files[name] for name in SHARED_FILES if name in files}
     contents[RESULT] = json_text.dumps(result).encode()
     for pod, record in records.items():
@@ -100,6 +107,19 @@ def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
     except OSError as error:
         raise SpecError([f"{folder}: cannot be written: {error.strerror}; run the command elsewhere"]) from None
     return Run(folder)
+
+
+def _explanation(first: PodRecord, status: bytes) -> Explanation:
+    """Explain the first failed pod, with any stall that preceded it."""
+    assert first.failure is not None, "it has failed"
+    try:
+        stall = Status.from_json(bounded_reading.json_value(status)).explanation
+    except ValueError:  # Server 0 has left no status.
+        stall = None
+    replica, message = first.failure.replica, first.failure.message
+    kind = message.partition(":")[0] if ":" in message else ""
+    end = End(first.code or 1, kind, is_victim=first.victim or kind == "WorkerHung")
+    return explain([Process(None, end=end, report=f"{replica}: {message}")], stall)
 
 
 def _logs(record: PodRecord, suffix: str) -> dict[str, bytes]:
