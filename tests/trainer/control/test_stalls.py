@@ -375,3 +375,10 @@ def test_skipped_batch_is_explained_after_the_scripts_own_timeout(run: Run) -> N
     assert (found["cause"], found["workers"], found["victims"]) == ("mismatch", [1], [0, 2]), outcome.output
     assert (found["step"], found["line"]) == (5, "train.py:9")
     assert outcome.output.endswith(f"Failed: {found['message']}\n")
+
+
+@pytest.mark.parametrize("folder", ["/usr/lib/python3.12/site-packages", "/opt/pytorch"])
+def test_position_is_the_users_line_wherever_torch_is_installed(folder):
+    frames = (f"{folder}/torch/distributed/distributed_c10d.py", 9, "barrier"), ("/torch/train.py", 4, "main")
+    position = replace(WAITS, stacks=(frames,)).position()
+    assert (position.line, position.call) == ("train.py:4", "barrier")

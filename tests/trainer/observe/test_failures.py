@@ -92,13 +92,14 @@ def test_passing_errors_of_the_folder_lose_nothing_and_are_no_hang(tmp_path, mon
 
 @pytest.mark.slow
 @pytest.mark.real_start
-def test_import_error_is_explained_and_printed_as_usual(tmp_path):
-    (tmp_path / "train.py").write_text("import os\nimport hunter2")
+@pytest.mark.parametrize(("line", "error"), [("import hunter2", "ModuleNotFoundError"), ("hunter2 = (", "SyntaxError")])
+def test_early_error_is_explained_and_printed_as_usual(tmp_path, line, error):
+    (tmp_path / "train.py").write_text(f"import os\n{line}")
     words = sys.executable, "train.py"
     usual = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True).stderr
     with start(tmp_path, *words, setup="") as process:
         errors = process.communicate()[1]
-    message = "worker-0 failed with ModuleNotFoundError (at train.py:2, before the first step)"
+    message = f"worker-0 failed with {error} (at train.py:2, before the first step)"
     assert errors.startswith(f"{usual}\nFailed after")
     assert errors.endswith(f"Failed: {message}\n")
     assert not any("hunter2" in file.read_text() for file in (tmp_path / "run").rglob("*.*"))

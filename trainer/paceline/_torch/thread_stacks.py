@@ -21,7 +21,10 @@ COLLECTIVES = (
     "torch/distributed/utils.py",
     "torch/nn/parallel/distributed.py",
 )
-LIBRARY = re.compile(r"-packages/|/lib(64)?/python3|^<(?!string>)|/bin/[^/.]+$")
+# torch may also be in a source checkout, or in a mounted folder.
+LIBRARY = re.compile(
+    r"-packages/|/torch/(_|(autograd|cuda|distributed|nn|optim|utils)/)|/lib(64)?/python3|^<(?!string>)|/bin/[^/.]+$"
+)
 PACKAGE = f"{PurePath(__file__).parents[1]}/"
 AWAITS_BATCH = "_try_get_data"
 # The names under which users know these functions of torch.

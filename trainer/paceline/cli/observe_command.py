@@ -81,6 +81,8 @@ def observe(options: argparse.Namespace) -> int:
         for line in _summary(analysis, f"{exit_code} {command.interrupt}", folder):
             standard_streams.say(printable(line, LONGEST))
     analysis.kill()
+    with suppress(OSError):
+        os.unlink(settings.notes)
     if code < 0:
         wrapped_command.die_of(-code)
     return exit_code

@@ -70,12 +70,11 @@ def _notes(error: Any) -> Iterator[Note]:
 
 
 def of_command(settings: Settings, exit_code: int, received: int) -> CommandEnd:
-    """Return the end of this observer's command, and remove the notes."""
+    """Return the end of this observer's command."""
     notes: list[Note] = []
     path = Path(settings.notes)
     with suppress(OSError, SpecError, msgspec.DecodeError):
         data = bounded_reading.read_regular(path.parent, path.name, MAX_BYTES) if settings.notes else None
-        path.unlink()
         notes = msgspec.json.Decoder(Note).decode_lines(data or b"") if exit_code else []
     latest = next((each.restart for each in reversed(notes) if each.restart), "")
     # A rank may have started a Python process that failed earlier, and a launcher has no rank of its own.

@@ -24,6 +24,7 @@ from paceline_core.status import Status
 
 SILENT_SECONDS = 60.0  # The others are analyzed without a rank that has written nothing for this long.
 QUIET_SECONDS = 10.0  # A rank writes several records in this time, and one that fails has exited after it.
+MIN_QUIET_SECONDS = 3.0  # More than the time between two records.
 MISSING = (
     "there are no measurements of {missing}, so this covers {present} of {size} ranks, and waiting for the others "
     "counts as communication; if they run on other machines, give all the same --run-dir on a shared file system"
@@ -119,11 +120,12 @@ class JobStatistics:
         last_ranks = {observers.get(rank): rank for rank in sorted(heard, key=heard.__getitem__)}
         failed += [last_ranks[name] for name, each in commands.items() if each.exit_code and name in last_ranks]
         first_end = min((heard[rank] for rank in failed if rank in heard), default=latest)
+        quiet = min(max(self._stall_seconds, MIN_QUIET_SECONDS), QUIET_SECONDS)
         waited = max((report.seconds for report in self.idle.values()), default=0.0)
         silent = {
             rank: IdleReport(latest - at, latest - at, (), None, frozen=True)
             for rank, at in self._heard.items()
-            if first_end - at > min(self._stall_seconds, QUIET_SECONDS) and latest - at < waited + SILENT_SECONDS
+            if first_end - at > quiet and latest - at < waited + SILENT_SECONDS
         }
         return self.idle | {rank: each for rank, each in silent.items() if not self._has_waited(rank)}
 

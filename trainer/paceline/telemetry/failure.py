@@ -55,6 +55,8 @@ def end_of(error: BaseException) -> End:
     error = _behind(error)
     calls = traceback.walk_tb(error.__traceback__)
     frames = [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in calls]
+    if isinstance(error, SyntaxError) and error.filename and error.lineno:
+        frames.append((error.filename, error.lineno, ""))
     line, call = thread_stacks.line_and_call(frames[::-1])
     if isinstance(error, SystemExit):
         return End(error.code if isinstance(error.code, int) else 1, line=line)
