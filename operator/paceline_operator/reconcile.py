@@ -195,7 +195,7 @@ class Reconciler:
             self._reports[key] = (subject.uid, state.attempt), polled
         attempt, last = self._reports.get(key, (None, TrainingProgress()))
         if attempt == (subject.uid, state.attempt) and state.result is None:
-            observed = replace(observed, memory=last.memory, step=last.step, stall=last.explanation)
+            observed = replace(observed, memory=last.memory, stall=last.explanation)
         else:
             self._reports.pop(key, None)
         return _with_answer(observed, servers, progress), progress

@@ -287,7 +287,7 @@ def test_leak_is_announced_and_explains_the_kill(watched: Watched, trainings: Tr
     assert trainings.wait("leaks")["reason"] == "OutOfMemory"
     described = " ".join(trainings.kubectl("describe", "dt", "leaks").split())
     assert "worker-0 may run out of memory in" in described
-    assert "): the training process's memory grew steadily by" in described
+    assert "was killed: the training process's memory grew steadily by" in described
     assert "more memory" not in described
 
 

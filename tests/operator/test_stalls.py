@@ -73,13 +73,13 @@ def test_stall_timeout_restarts_the_attempt_or_the_worker(strategy: str, pod: st
     [
         ({"code": 134}, MESSAGE),
         (
-            {"details": {"kind": "KeyError", "message": "7", "line": "train.py:9"}},
+            {"details": {"kind": "KeyError", "message": "7", "line": "train.py:9", "step": 12}},
             f"worker-0 failed: KeyError: 7 (at train.py:9, after step 12). Before that, {MESSAGE}",
         ),
     ],
 )
 def test_stall_explains_the_failure_of_a_victim(end, message):
     stall = progress_of(a_status() | {"explanation": {"cause": "hang", "message": MESSAGE}}, 0.0).explanation
-    observed = replace(Scene(a_spec(), joined=True).running().fail("worker-0", **end).observed, stall=stall, step=12)
+    observed = replace(Scene(a_spec(), joined=True).running().fail("worker-0", **end).observed, stall=stall)
     ((pod, cause),) = unrecorded(observed, observed.current)
     assert explained(observed, pod, cause) == message

@@ -53,7 +53,6 @@ class Observed:
     last_seen: Sequence[Pod] = ()  # Shard 0 or the coordinator of this attempt, even if that pod is gone.
     # These are as last reported in this attempt.
     memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank.
-    step: int | None = None
     stall: Explanation | None = None
 
     @property

@@ -1,5 +1,6 @@
 """Explain the pod that failed first with the training's last report. Pure."""
 
+from paceline_core.bounds import MAX_COUNT
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import TEXT_LENGTH, End
@@ -27,7 +28,9 @@ def explained(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     is_victim = cause.victim and cause.self_reported
     end = End(pod.end.code or 1, kind, line if pod.is_worker else "", is_victim=is_victim, lacked=lacked)
     memory = _fastest_growing(observed, pod, on_device=lacked == "device")
-    failed = Process(None, pod.node, observed.step or None, None, end, memory, cause.message.rstrip("."))
+    step = pod.end.details.get("step")
+    step = step if isinstance(step, int) and 0 < step <= MAX_COUNT else None
+    failed = Process(None, pod.node, step, None, end, memory, cause.message.rstrip("."))
     # A node is named only if there is another.
     other = next((each.node for each in observed.current if each.node not in (None, pod.node)), None)
     return explain([failed, Process(None, other)], observed.stall).message

@@ -467,7 +467,7 @@ class Training:
         if self._own:
             self._abort()
             error = self._explain(error)
-            failure.write(error, self.launch.termination_log)
+            self._write_failure(error)
         self._excepthook(type(error), error, error.__traceback__)
 
     def _end(self) -> None:
@@ -543,7 +543,12 @@ class Training:
         self._abort()
         cause = error.__context__ if isinstance(error, SystemExit) and not isinstance(error.code, str) else error
         if cause is not None:
-            failure.write(self._explain(cause), self.launch.termination_log)
+            self._write_failure(self._explain(cause))
+
+    def _write_failure(self, error: BaseException) -> None:
+        knobs = self.launch.spec.knobs
+        last = self.last_step() if knobs.waits_for_all and knobs.local is None else None  # Each step is an update.
+        failure.write(error, self.launch.termination_log, {"step": last.version} if last else None)
 
     def _fail_at_exit(self, error: BaseException, message: str) -> NoReturn:
         self._fail(error)
