@@ -166,7 +166,8 @@ for step, x in enumerate(DataLoader(Tokens(), sampler=range(STEPS))):
 }
 # Parameters beside the model's few, by scenario: 1 MB for a link to carry, or many for a server to update.
 EXTRA = dict.fromkeys(["link", "all links", "large parameter"], "[250_000]")
-EXTRA |= dict.fromkeys(["server", "many parameters"], "[4] * 300")
+# A server gets a finding only if it takes a fifth of the step, so its update must be long on a fast CPU too.
+EXTRA |= dict.fromkeys(["server", "many parameters"], "[4] * 500")
 
 
 def script(kind: str, scenario: str, workers: int, steps: int = STEPS, is_cured: bool = False) -> str:
