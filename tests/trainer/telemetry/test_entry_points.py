@@ -21,7 +21,9 @@ def step_ends(order, is_alone=True, communicates=False):
     optimizers = {name: torch.optim.SGD([torch.ones(1, requires_grad=True)]) for name in set(order)}
     calls = OptimizerCalls(is_alone)
     calls.share(optimizers[order[0]].param_groups[0]["params"], None)
-    return "".join(name for n, name in enumerate(order) if calls.ends_step(optimizers[name], True, n * communicates))
+    return "".join(
+        name for n, name in enumerate(order) if calls.ends_step(optimizers[name], True, lambda n=n: n * communicates)
+    )
 
 
 ORDERS = {

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from pkgutil import resolve_name
 from typing import Any
 
 import torch
@@ -31,7 +30,8 @@ def after_backward(callback: Callable[[], None]) -> None:
 def when_computed(roots: Sequence[Any], callback: Callable[[], None]) -> None:
     """Call `callback` when the next pass from these tensors has its gradients, unless that pass is compiled."""
     node = next(filter(None, (getattr(root, "grad_fn", None) for root in roots)), None)
-    if node is None or (COMPILED.partition(":")[0] in sys.modules and resolve_name(COMPILED)):
+    module, _, flag = COMPILED.partition(":")
+    if node is None or (module in sys.modules and getattr(sys.modules[module], flag)):
         return
 
     def started(_: Any) -> None:

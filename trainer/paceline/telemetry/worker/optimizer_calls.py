@@ -1,6 +1,6 @@
 """Decide which calls of a script's optimizers end a step."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
@@ -17,7 +17,7 @@ class Call(NamedTuple):
 
     optimizer: int  # Its id.
     is_shared: bool  # All workers are known to make it.
-    collectives: int | None  # The number that this worker had issued by then.
+    collectives: int | None  # The number that this worker had issued by then, unless the call is shared.
 
 
 class OptimizerCalls:
@@ -44,13 +44,16 @@ class OptimizerCalls:
         if owner is not None:
             finalize(owner, self._shared.difference_update, ids)
 
-    def ends_step(self, optimizer: Optimizer, has_new_gradients: bool, collectives: int | None) -> bool:
+    def ends_step(
+        self, optimizer: Optimizer, has_new_gradients: bool, count_collectives: Callable[[], int | None]
+    ) -> bool:
         """Record a call, and return True if it ends a step."""
         part = next((id(each) for group in optimizer.param_groups for each in group["params"]), 0)
         if is_new := optimizer not in self._optimizers:
             ids = map(id, trained_parameters(optimizer))
             self._optimizers[optimizer] = self._is_alone or not self._shared.isdisjoint(ids)
-        call = Call(id(optimizer), self._optimizers[optimizer], collectives)
+        is_shared = self._optimizers[optimizer]
+        call = Call(id(optimizer), is_shared, None if is_shared else count_collectives())
         if part == self._leader and (has_new_gradients or call.optimizer == self._counted):
             if self._passes_lead_to_last(call):
                 return False

@@ -148,7 +148,7 @@ class ScriptHooks:
         if self._passes is None:
             return
         has_new_gradients = has_closure or self._clock.last_gradient is not None
-        self._counts = self._calls.ends_step(optimizer, has_new_gradients, collective_waits.operation_count())
+        self._counts = self._calls.ends_step(optimizer, has_new_gradients, collective_waits.operation_count)
         if self._counts and not autograd.is_in_backward():
             self._clock.follow_thread()
         self._listener.step_begins(optimizer, self._counts)
@@ -176,7 +176,8 @@ class ScriptHooks:
 
     def _is_measured(self) -> bool:
         """Return False in a forked process, which inherits the hooks, and while a graph is captured."""
-        return self._process in (None, os.getpid()) and not devices.is_capturing(self._device)
+        is_own = self._process in (None, os.getpid())
+        return is_own and not (self._clock.is_on_device and devices.is_capturing(self._device))
 
 
 def reduced_parameters(wrapper: DistributedDataParallel) -> dict[str, torch.nn.Parameter]:
