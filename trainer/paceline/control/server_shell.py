@@ -30,6 +30,7 @@ from paceline_core.errors import PacelineError, PeerLost
 from paceline_core.launch import Launch
 
 TICK_SECONDS = 0.1
+QUIET_SECONDS = 0.5
 NO_UPDATE = (
     "the training applied no update, so its weights are the initial ones; call step() on the optimizer that you "
     "passed to paceline.distribute(), and do not replace it with a new one"
@@ -82,7 +83,7 @@ class ServerShell(ABC):
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
                 self.plane.poll_absence()
                 self.stalls.poll()
-                self.membership.rest(TICK_SECONDS)
+                self.membership.rest(QUIET_SECONDS if self._is_quiet() else TICK_SECONDS)
             if self.first and not self.termination:
                 self._warn_if_untrained()
             if restored := self.checkpoints.restored:  # No update follows a checkpoint of the last step.
@@ -98,6 +99,12 @@ class ServerShell(ABC):
             self._close()
             web.shutdown()
             web.server_close()
+
+    def _is_quiet(self) -> bool:
+        """Return True if no worker can be waiting for the next poll: all train in a ring that saves nothing."""
+        if not self.launch.spec.ring or self.launch.spec.checkpoint is not None:
+            return False
+        return self.membership.all_train() and not self.plane.absent and not self.termination
 
     def _warn_if_untrained(self) -> None:
         """Warn if this attempt has skipped all its updates, or if neither it nor a restored one has made any."""

@@ -40,6 +40,10 @@ class PlannedKills:
         """Start the clock at the first update."""
         self._began = self._began or time.monotonic()
 
+    def remain(self) -> bool:
+        """Return True if any kill is still to come."""
+        return bool(self._planned)
+
     def due(self) -> list[str]:
         """Return the replicas to kill now. Each planned kill is returned only once."""
         if self._began is None:

@@ -86,7 +86,7 @@ class RunMonitor:
                 self._renew_certificates()
                 if self._status is None:  # The poller cannot do this: a request to a starting process takes seconds.
                     self._display.waits()
-                time.sleep(TICK_SECONDS)
+                self._rest()
             if not self._have_ended():
                 self._stop()
         finally:
@@ -97,6 +97,17 @@ class RunMonitor:
         """Show one line of a process's output, and keep its warning for the summary."""
         self._history.warnings.add_line(line)
         self._display.line(name, line)
+
+    def _rest(self) -> None:
+        """Sleep until the next poll, or only for a tick if anything needs a prompt response."""
+        for _ in range(round(self._poll_seconds() / TICK_SECONDS)):
+            time.sleep(TICK_SECONDS)
+            has_exit = any(replica.code() is not None for replica in self._processes.replicas)
+            if has_exit or self._interrupts.count or self._status is None or self._history.kills.remain():
+                return
+
+    def _poll_seconds(self) -> float:
+        return POLL_SECONDS if time.monotonic() < self._began + EARLY_SECONDS else LATER_POLL_SECONDS
 
     def _have_ended(self) -> bool:
         return all(replica.code() is not None for replica in self._processes.replicas)
@@ -336,9 +347,7 @@ class RunMonitor:
 
     def _poll(self) -> None:
         machine = MachineLog(self._request.folder)
-        while not self._over.wait(
-            POLL_SECONDS if time.monotonic() < self._began + EARLY_SECONDS else LATER_POLL_SECONDS
-        ):
+        while not self._over.wait(self._poll_seconds()):
             requested_at = time.monotonic()
             machine.sample(
                 {replica.name: replica.process.pid for replica in self._processes.replicas if replica.ended is None}
