@@ -15,6 +15,7 @@ import torch
 
 from paceline._torch import compat, known_frames, thread_stacks
 from paceline._torch.code_sites import StackReader
+from paceline.control.collectives.store_client import StoreClient
 from paceline.telemetry.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.telemetry.worker import stack_rules, stack_sampler
 from paceline.telemetry.worker.loader_samples import LoaderSamples
@@ -23,8 +24,10 @@ from paceline.telemetry.worker.sample_totals import SampleTotals
 from paceline.telemetry.worker.stack_sampler import Sample, StackSampler
 from paceline.telemetry.worker.timed_loaders import TimedLoaders
 from paceline_core.diagnosis.findings import Location
-from paceline_core.diagnosis.measurements import Work
+from paceline_core.diagnosis.measurements import Phase, Work
 from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack
+from paceline_core.launch import Role
+from tests.support import inprocess
 from tests.support.runs import eventually
 
 X = torch.ones(2, 2)
@@ -146,6 +149,36 @@ def test_samples_get_the_part_of_the_step_in_which_they_were_due():
     totals = SampleTotals(100)
     totals.add(STEP, Work(2), [Sample(due, due, 1, stack, phase) for due, phase in moments], [(1.1, 1.3)], {})
     assert [line.part for line in totals.take().lines] == ["data", "between", "collection", "step", "wait"]
+
+
+def test_samples_follow_phases_that_are_marked_afterwards():
+    marks = [("forward", 0), ("backward", 1), ("other", 2), ("encode", 3), ("wait", 4), ("apply", 5)]
+    moments = [(1.5, "backward"), (2.5, "backward"), (3.5, "encode"), (4.5, "encode"), (5.5, "encode")]
+    totals = SampleTotals(100)
+    totals.add(Step(marks, 6), Work(6), [Sample(at, at, 1, (), phase) for at, phase in moments], (), {})
+    phases = [Phase.BACKWARD, Phase.FORWARD, Phase.LINK, Phase.WAIT, Phase.UPDATE]
+    assert [stack.phase for stack in totals.take().stacks] == phases
+
+
+def test_stray_sample_does_not_claim_a_whole_phase():
+    stray = Stack(("rare",), Phase.WAIT)
+    divided = Samples(1, 100, {}, {stray: 0.25}, {Phase.WAIT: 100}).divided_stacks()
+    assert divided == {stray: 1, Stack((), Phase.WAIT): 99}
+
+
+@pytest.mark.parametrize(("request_name", "wait"), [("gather", "collective"), ("differs_from", None)])
+def test_only_a_gather_in_the_store_is_a_collective(request_name, wait, monkeypatch):
+    client = StoreClient(inprocess.launch(Role.WORKER))
+    monkeypatch.setattr(client, "_ask", lambda _: zlib.crc32(b""))
+    stack = stack_in("crc32", lambda: getattr(client, request_name)("name", "value"))
+    assert stack_rules.read(stack).wait == wait
+
+
+def test_scheduler_does_not_rename_the_optimizers_step():
+    optimizer = torch.optim.SGD([torch.nn.Parameter(X.clone())])
+    optimizer.param_groups[0]["params"][0].grad = X
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    assert stack_rules.read(stack_in("add_", optimizer.step)).call == "torch.Optimizer.step"
 
 
 def test_deep_recursion_keeps_its_innermost_line():

@@ -18,6 +18,7 @@ MIN_ENTRIES = 12
 ALL_ENTRIES = 100_000
 PEERS = 16  # This many workers stand for any larger group.
 RARE = 0.1  # A line is new if others, or earlier steps, spend less than this share of its time on it.
+MAX_STRETCH = 4  # Stacks stand for at most this multiple of their sampled time, so a stray one cannot claim a phase.
 K = TypeVar("K")
 
 
@@ -130,7 +131,7 @@ class Samples(NamedTuple):
         for phase, seconds in self.phases.items():
             own = {stack: weight for stack, weight in self.stacks.items() if stack.phase is phase and weight > 0}
             of_host = {stack: weight for stack, weight in own.items() if not stack.is_device_busy}
-            host = min(seconds, sum(of_host.values())) if self.is_on_device or not own else seconds
+            host = min(seconds, sum(of_host.values()) * (1 if self.is_on_device else MAX_STRETCH))
             divided |= _scaled(of_host, host / self.steps)
             rest = {stack: weight for stack, weight in own.items() if stack.is_device_busy and MODEL in stack.frames}
             unseen = Stack((), phase, is_device_busy=self.is_on_device)

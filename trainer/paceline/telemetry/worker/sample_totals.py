@@ -1,6 +1,6 @@
 """Sum a worker's samples by line and by stack, in the control client's thread."""
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
@@ -55,7 +55,7 @@ class SampleTotals:
         first_forward = next((start for phase, start in queued.marks if phase == "forward"), 0.0)
         for sample in samples:
             reading = stack_rules.read(sample.stack, sample.has_gradients)
-            phase = Phase.WAIT if reading.wait else _phase(sample, first_forward, pauses)
+            phase = Phase.WAIT if reading.wait else _phase(_settled(sample, queued), first_forward, pauses)
             self._learn(reading, sample, PARTS[phase])
             if not (waits and phase is Phase.WAIT):
                 self._pending.append((sample, reading, phase))
@@ -117,6 +117,13 @@ class SampleTotals:
 
     def _python_share(self, key: object) -> float:
         return self._ran_python[key] / self._seen[key] if self._seen[key] >= MIN_SAMPLES else 0.0
+
+
+def _settled(sample: Sample, step: Step) -> Sample:
+    """Correct a sample's phase. The end of a backward pass and the parts of an exchange are marked only afterwards."""
+    marked, _ = step.marks[max(0, bisect_right(step.marks, sample.taken, key=lambda mark: mark[1]) - 1)]
+    is_outdated = sample.phase in LINK or (sample.phase, marked) == ("backward", "other")
+    return sample._replace(phase=marked) if is_outdated else sample
 
 
 def _phase(sample: Sample, first_forward: float, pauses: Sequence[Pause]) -> Phase:

@@ -26,7 +26,8 @@ PLUMBING = (
     *("contextlib", "runpy", "paceline._torch"),
 )
 HOOKS = ("collector_pauses", "module_hooks", "fail_safe")
-COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline._torch.collective_waits", "paceline.control")
+COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline._torch.collective_waits")
+GATHERS = frozenset({"paceline.control.collectives.store_client:StoreClient.gather"})  # Other requests await no peer.
 SHARDING = ("torch.distributed.fsdp", "torch.distributed.tensor", "torch.distributed.pipelining", "deepspeed")
 EXCHANGE = ("torch.nn.parallel.distributed", "torch.distributed.algorithms", "paceline.backends")
 HANDOVER = ("multiprocessing.resource_sharer", "torch.multiprocessing.reductions")
@@ -81,7 +82,7 @@ def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
         Location(own.file, own.line, own.function),
         next(calls, "" if below else own.callee),
         _frames(stack, model),
-        wait_in(stack) if _has(_split(stack)[1], COLLECTIVES) else None,
+        wait_in(stack) if _has(_split(stack)[1], COLLECTIVES) or _is_in(stack, GATHERS) else None,
         loops=tuple(loop for site in responsible for loop in site.loops),
         is_work=is_inference or calls_module or _has(below, TRAINING),
         is_users=own.owner is Owner.USER and not (is_foreign or is_inference),
@@ -161,11 +162,13 @@ def _is_plumbing(site: Site) -> bool:
     """Return True for a frame that only passes a call on: that of a decorator, or of a launcher's stub."""
     if site.owner is Owner.LIBRARY and (site.is_closure or site.module == "__main__"):
         return True
+    if site.is_closure and site.module == "torch.optim.lr_scheduler":
+        return True
     return site.module.startswith((*PLUMBING, "torch.distributed.c10d_logger"))
 
 
 def _is_in(stack: Sequence[Site], frames: frozenset[str]) -> bool:
-    return any(site.owner is Owner.TORCH and known_frames.name(site) in frames for site in stack)
+    return any(site.owner is not Owner.USER and known_frames.name(site) in frames for site in stack)
 
 
 def _has(stack: Sequence[Site], modules: tuple[str, ...]) -> bool:
