@@ -251,7 +251,7 @@ def test_change_during_a_slow_write_fails_the_save_even_if_undone_and_the_next_c
     writer = part_writer.PartWriter(0, Folder(tmp_path), lambda each: each.progress or completion.add_part(0, each))
     [file] = frozen_files.divide("ps-0.0", {"weight": weight})
     part = part_writer.Part(1, 0, 1, 1, {}, (), None, [known.take(file, part_writer.copy)])
-    writer.stream([part], timeout=0)
+    writer.stream([part], timeout=0, spare_bytes=lambda: 0)
     has_continued.set()
     writer.write(1, part)
     writer.close()
@@ -259,6 +259,29 @@ def test_change_during_a_slow_write_fails_the_save_even_if_undone_and_the_next_c
     assert "changed frozen weights while" in record.failed.call_args.args[0]
     assert completion.is_owed
     assert load_file(save(known, weight, tmp_path / "next"))["weight"].tolist() == [1] * 8
+
+
+def test_slow_write_survives_a_merge_if_a_copy_fits(tmp_path, monkeypatch, watched):
+    known = watched(weight := torch.ones(8))
+    is_reading, has_merged = threading.Event(), threading.Event()
+
+    def read(*arguments, original=frozen_files.fingerprinted_pieces):
+        is_reading.set()
+        has_merged.wait()
+        return original(*arguments)
+
+    monkeypatch.setattr(frozen_files, "fingerprinted_pieces", read)
+    reports = []
+    writer = part_writer.PartWriter(0, Folder(tmp_path), reports.append)
+    [file] = frozen_files.divide("ps-0.0", {"weight": weight})
+    part = part_writer.Part(1, 0, 1, 1, {}, (), None, [known.take(file, part_writer.copy)])
+    writer.stream([part], timeout=0, spare_bytes=lambda: is_reading.wait() and PIECE)
+    weight.neg_()
+    has_merged.set()
+    writer.write(1, part)
+    writer.close()
+    assert file.name in [each.name for each in reports[-1].files]
+    assert load_file(next(tmp_path.rglob(file.name)))["weight"].tolist() == [1] * 8
 
 
 MERGED_ADAPTER = """

@@ -10,7 +10,7 @@ that are written must have the fingerprint from the checkpoint's instant, which 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import torch
@@ -65,7 +65,7 @@ class FrozenFile:
         return set(zip(self.tensors, checksums([*self.tensors.values()]).tolist(), strict=True))
 
 
-@dataclass(frozen=True)
+@dataclass
 class FrozenPart:
     """One file of a checkpoint in progress."""
 
@@ -87,6 +87,11 @@ class FrozenPart:
         stored = self.known.get(self.name)
         return stored if stored is not None and stored.fingerprint == self.fingerprint else None
 
+    def detach(self, copy: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        """Replace the model's tensors with copies. Another thread may be writing them."""
+        self.tensors = {key: copy(tensor) for key, tensor in self.tensors.items()}
+        self.is_live = False
+
     def link(self, where: CheckpointLocation) -> StoredFile | None:
         """Link the earlier copy into a checkpoint, or return None if there is none to link."""
         earlier = self.earlier()
@@ -98,15 +103,16 @@ class FrozenPart:
     def write(self, where: CheckpointLocation, progress: ProgressReporter) -> StoredFile:
         """Write the file. Raises a storage error, or ValueError if live tensors have changed meanwhile."""
         written: dict[str, list[int]] = {}
+        was_live = self.is_live
 
         def read(key: str) -> Iterator[memoryview]:
             written[key] = []  # A retried upload reads the tensor again.
             return fingerprinted_pieces(self.tensors[key], written[key])
 
         self.known.pop(self.name, None)
-        content = tensor_files.content(self.tensors, self.metadata, read if self.is_live else None)
+        content = tensor_files.content(self.tensors, self.metadata, read if was_live else None)
         file = where.write(self.name, content, progress.advance)
-        if self.is_live and written != self.fingerprint.sums:
+        if was_live and written != self.fingerprint.sums:
             self.on_change()
             raise ValueError(FROZEN_CHANGED)
         self.known[self.name] = Stored(self.fingerprint, where, file)
@@ -132,7 +138,8 @@ class FrozenFiles:
         part = FrozenPart(file.name, tensors, file.metadata, file.fingerprint(), True, self._known, self._initial.clear)
         if part.earlier() or (file.name not in self._known and self._initial and file.checksums() <= self._initial):
             return part
-        return replace(part, tensors={key: copy(tensor) for key, tensor in tensors.items()}, is_live=False)
+        part.detach(copy)
+        return part
 
     def retake(self, part: FrozenPart, newer: Tensors, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
         """Return a whole model's part with those of the `newer` tensors that belong to it."""

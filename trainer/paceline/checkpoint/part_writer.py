@@ -109,11 +109,12 @@ class PartWriter:
         """Queue a part for writing. A string is the reason why the copy failed, and is reported as an error."""
         self._jobs.put(partial(self._write, step, part))
 
-    def stream(self, parts: Sequence[Writable | str], timeout: float | None) -> None:
+    def stream(self, parts: Sequence[Writable | str], timeout: float | None, spare_bytes: Callable[[], int]) -> None:
         """Write the frozen files that have neither a copy nor a stored version, ahead of the rest of their parts.
 
         The caller waits, so that its script cannot change them, for example by merging an adapter. All calls together
-        wait for `timeout` seconds at most. The write then continues in the background, where a change fails the save.
+        wait for `timeout` seconds at most. The rest is then copied if it fits in `spare_bytes`. Otherwise, a change
+        before it is written fails the save.
         """
         taken = [part for part in parts if not isinstance(part, str)]
         files = [file for part in taken for file in part.frozen if file.is_live and not file.earlier()]
@@ -125,6 +126,10 @@ class PartWriter:
         began = time.monotonic()
         self._streamed.wait(None if timeout is None else max(0.0, timeout - self._waited))
         self._waited += time.monotonic() - began
+        rest = [file for file in files if not file.earlier()]
+        if rest and sum(file.nbytes for file in rest) <= spare_bytes():
+            for file in rest:
+                attempt(partial(file.detach, copy))
 
     def progress(self, step: int) -> ProgressReporter:
         """Return the count of the bytes that this process writes for a step."""

@@ -18,6 +18,7 @@ from paceline.model import state_values
 from paceline.model.optimizer_extras import OptimizerExtras
 from paceline.recovery.host import OptimizerGroup
 from paceline.recovery.resume import Resume
+from paceline.telemetry import cgroups
 from paceline_core.errors import UsageError
 from paceline_core.launch import NEWEST
 
@@ -192,7 +193,12 @@ class WorkerCheckpoints:
     def _stream(self, parts: Sequence[Writable | str]) -> None:
         """Wait for frozen weights that have no copy, but not until the other workers' next collective times out."""
         if self._writer is not None:
-            self._writer.stream(parts, None if self._last else min(STREAM_SECONDS, self._launch.step_limit / 2))
+            timeout = None if self._last else min(STREAM_SECONDS, self._launch.step_limit / 2)
+            self._writer.stream(parts, timeout, self._spare_bytes)
+
+    def _spare_bytes(self) -> int:
+        """Return this worker's share of half the memory that is free within the pod's limit."""
+        return (cgroups.MemoryLimits(cgroups.ROOT).room() or 0) // (2 * self._launch.workers_per_node)
 
     def _steps_again(self, number: int) -> bool:
         """Return True if a step reuses the previous step's batch, so that the checkpoint must wait for it."""
