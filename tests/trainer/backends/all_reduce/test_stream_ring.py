@@ -59,6 +59,18 @@ def test_all_workers_get_the_same_mean(workers, streams, tmp_path, monkeypatch):
     assert all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_one_value_decides_whether_a_piece_is_finite(dtype):
+    overflowing = 2 * torch.finfo(dtype).max ** 0.5
+    found = []
+    for value in (0, -1.99, 2, overflowing / 4, overflowing, -torch.inf, torch.nan):
+        source = torch.tensor([0.5, -1e-30, value], dtype=dtype)
+        summand = Summand(source, source, watches=True)
+        summand.watch(source.numpy())
+        found.append(summand.is_finite())
+    assert found == [True] * 4 + [False] * 3
+
+
 def test_large_gradient_is_averaged_in_place(tmp_path):
     def work(worker):
         model, _, group = distributed(worker, LARGE)

@@ -31,12 +31,12 @@ class Summand:
     source: torch.Tensor
     target: torch.Tensor
     watches: bool = False
-    squares: float = 0.0  # If `watches` is set, the source's sum of squares.
+    squares: float = 0.0  # If `watches` is set, the source's sum of squares, without pieces too small to matter.
     judges: Sequence["Summand"] = ()  # The source's last element becomes 1 if one of these may not be finite, else 0.
 
     def watch(self, piece: Any) -> None:
         """Count a NumPy view of a piece of the source, before it is overwritten."""
-        if self.watches:
+        if self.watches and not _is_below_two(piece):
             values = torch.from_numpy(piece)  # NumPy's dot product would start threads of its own.
             self.squares += torch.dot(values, values).item()
 
@@ -49,6 +49,12 @@ class Summand:
     def is_finite(self) -> bool:
         """Return False if the source's sum of squares is not finite in its dtype."""
         return self.squares <= torch.finfo(self.source.dtype).max
+
+
+def _is_below_two(piece: Any) -> bool:
+    """Return True if no float has the highest bit of its exponent set. This is cheaper than a dot product."""
+    bits = int(numpy.bitwise_or.reduce(piece.view(f"u{piece.itemsize}")))
+    return not bits & (1 << (8 * piece.itemsize - 2))
 
 
 class Rounds:
