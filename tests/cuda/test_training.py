@@ -12,6 +12,8 @@ from tests.cuda.jobs import assert_same_weights, train
 from tests.support.runs import SERVER_WITH_GPU
 
 ROWS = {
+    "ring-frozen": ("loop frozen", "AllReduce", {}),
+    "fsdp-frozen": ("loop fsdp frozen", "AllReduce", {}),
     "ring": ("loop dropout", "AllReduce", {}),
     "ring-gloo": ("loop dropout", "AllReduce", {"allReduce": {"backend": "Gloo"}}),
     "ring-fp16": ("loop dropout fp16 clip", "AllReduce", {}),
@@ -28,7 +30,7 @@ ROWS = {
 
 @pytest.mark.parametrize("fault", ["kill", "terminate"])
 @pytest.mark.parametrize("row", ROWS)
-@pytest.mark.sweep_except("ring-kill", "ring-gloo-kill", "server-on-gpu-kill")
+@pytest.mark.sweep_except("ring-kill", "ring-frozen-kill", "ring-gloo-kill", "server-on-gpu-kill")
 def test_disturbed_training_equals_its_control(tmp_path, control, row, fault):
     script, strategy, spec = ROWS[row]
     job = train(tmp_path, f"{script} {fault}", strategy, **spec)

@@ -15,6 +15,9 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 if not IS_PLAIN:
     import paceline
+    from paceline.checkpoint import frozen_files
+
+    frozen_files.COPIED_BYTES = 0  # Frozen weights are then streamed from the GPU, as large ones are.
 
 STEPS = 24
 GLOBAL_BATCH = 12
@@ -43,6 +46,7 @@ def train():
     tokens = torch.randint(20, (STEPS * GLOBAL_BATCH, 3))
     data = TensorDataset(tokens, tokens[:, 0] % 4)
     table = nn.EmbeddingBag(20, 16, sparse="table" in WORDS and not IS_PLAIN)  # NCCL reduces no sparse gradients.
+    table.requires_grad_("frozen" not in WORDS)
     dropout = nn.Dropout(0.2 if "dropout" in WORDS else 0.0)
     model = module = nn.Sequential(table, nn.Linear(16, 32), dropout, nn.GELU(), nn.Linear(32, 4)).cuda()
     data_rank = rank

@@ -26,7 +26,6 @@ class ServerLine(Generic[M]):
 
     def __init__(self, launch: Launch, name: str, kind: type[M], handle: Callable[[M], Message | None]) -> None:
         self._launch = launch
-        self._name = name
         self._kind = kind
         self._handle = handle
         self._closed = False

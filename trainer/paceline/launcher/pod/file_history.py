@@ -25,9 +25,9 @@ class Pass:
 class FileHistory:
     """The entries of one pod's index in one attempt."""
 
-    def __init__(self, attempt: int = 0, files: Iterable[ResultFile] = ()) -> None:
+    def __init__(self, attempt: int = 0) -> None:
         self._attempt = attempt
-        self.files = {file.name: file for file in files}
+        self.files: dict[str, ResultFile] = {}
         self.passes: list[Pass] = []
 
     def begin_pass(self, awaits: int) -> None:
