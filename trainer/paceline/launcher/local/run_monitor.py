@@ -100,7 +100,8 @@ class RunMonitor:
 
     def _rest(self) -> None:
         """Sleep until the next poll, or only for a tick if anything needs a prompt response."""
-        for _ in range(round(self._poll_seconds() / TICK_SECONDS)):
+        until = time.monotonic() + self._poll_seconds()
+        while time.monotonic() < until:
             time.sleep(TICK_SECONDS)
             has_exit = any(replica.code() is not None for replica in self._processes.replicas)
             if has_exit or self._interrupts.count or self._status is None or self._history.kills.remain():
