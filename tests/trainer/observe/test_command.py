@@ -72,7 +72,9 @@ def test_hanging_rank_shows_its_stack_and_is_left_alone(tmp_path, capsys):
             (tmp_path / "continue").touch()
         output, _ = process.communicate()
     assert (process.returncode, result(tmp_path)["version"]) == (0, 5)
-    assert output == plain(tmp_path, *words)
+    # torch 2.8 prints a line for each rank, in any order and often interleaved.
+    expected = plain(tmp_path, *words)
+    assert (output.splitlines()[-2:], sorted(output)) == (expected.splitlines()[-2:], sorted(expected))
 
 
 def test_streams_files_and_exit_code_pass_through(tmp_path):

@@ -12,7 +12,7 @@ import torch
 from paceline.model import state_values
 from tests.support.runs import Run, command, environment, manifest, write
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
-from tests.support.trainer.restarts import ended, killed_when, started, steps_of
+from tests.support.trainer.restarts import ended, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 PLAIN = {"learningRate": 1, "momentum": 0}
@@ -48,8 +48,10 @@ def test_lost_learner_restarts_while_others_continue(tmp_path: Path, victim: int
     servers = local(steps=10, quorum=1, **({} if saves else {"updates": 30}))
     more = {"checkpoint": {"everySteps": 1000}} if saves else {}
     document = manifest(["python", "train.py"], workers=2, processes=2, parameterServer=servers, **more)
-    runner = started(tmp_path, document, shared(4800, 1 if saves else 100))
-    killed_when(runner, f"worker-{victim}", lambda: steps_of(tmp_path, victim) >= 35)
+    # A kill from outside could come between a batch's exchange and its line in the file `seen`.
+    is_due = f"(seen, paceline.rank()) == (35, {victim}) and not os.path.exists('killed')"
+    kill = f"if {is_due}: os.mkdir('killed'); os.kill(os.getpid(), 9)\n        time.sleep"
+    runner = started(tmp_path, document, shared(4800, 1 if saves else 100).replace("time.sleep", kill))
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
