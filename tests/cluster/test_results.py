@@ -53,6 +53,7 @@ if (first, rank) == (8, 1):
     check_gpu()
 if (first, rank) == (16, 0):
     Path("model.pt").write_text("trained")
+    time.sleep(10)  # In kept pods, a failure counts only once the operator has seen the workers join.
     prnt("done")
 time.sleep(3600)
 """
