@@ -53,7 +53,8 @@ if (first, rank) == (8, 1):
     check_gpu()
 if (first, rank) == (16, 0):
     Path("model.pt").write_text("trained")
-    time.sleep(10)  # In kept pods, a failure counts only once the operator has seen the workers join.
+    while not os.path.exists("/tmp/typo"):
+        time.sleep(0.1)
     prnt("done")
 time.sleep(3600)
 """
@@ -86,6 +87,9 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
         trainings.until("train", phase="Running")
         starts(trainings)
         trainings.kubectl("delete", "pod", "train-worker-0", "--wait=false")
+        # In kept pods, a failure counts only once the operator has seen the workers join.
+        trainings.until("train", attempt=2, joined=True)
+        trainings.kubectl("exec", "train-worker-0", "-c", "trainer", "--", "touch", "/tmp/typo")
         status = trainings.wait("train")
         output = user.paceline("download train -o results")
     failures = [(failure["replica"], failure["counted"]) for failure in status["failures"]]
