@@ -1,28 +1,21 @@
-"""Monitor the processes of one attempt of a run until they exit, and record the result."""
+"""Monitor the processes of one attempt of a run until they exit."""
 
 import json
-import os
-import platform
 import signal
 import threading
 import time
-from dataclasses import asdict
-from functools import partial
-from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from typing import Any
 
 from paceline.checkpoint.manifest import CheckpointTooNew
-from paceline.files.patient_log import retry_on_full_disk
 from paceline.launcher.local.display import Display
-from paceline.launcher.local.failures import explanation_of, root_cause, runner_failure
+from paceline.launcher.local.failures import root_cause, runner_failure
 from paceline.launcher.local.machine_log import MachineLog
 from paceline.launcher.local.replica import Replica
 from paceline.launcher.local.restarts import RunHistory, killed, needs_replacement
 from paceline.launcher.local.run_processes import Interrupts, RunProcesses
+from paceline.launcher.local.run_result import RunResult
 from paceline.launcher.stopped_processes import StoppedProcesses
 from paceline.reports.sources import local_process
-from paceline.telemetry import json_text
 from paceline.terminal import slow_work
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 
@@ -37,7 +30,6 @@ FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, meas
 # servers then have weights to write.
 UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
-EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 NEVER_JOINED = "exited without calling paceline.distribute(): add the call to the script"
 NEVER_JOINED_RING = (
     "exited without joining the other workers, so they did not train together: a script joins through "
@@ -67,7 +59,6 @@ class RunMonitor:
         self._polled = 0.0  # When the request for the latest status was sent.
         self._over = threading.Event()
         self._failure: dict[str, Any] | None = None
-        self._not_finite: str | None = None  # The name of a non-finite weight tensor.
         self._renewal_error: str | None = None  # The latest certificate renewal error.
         self._display_error = ""  # The latest error from displaying progress.
         self._stopped = StoppedProcesses(self._request.timeouts.stopped)
@@ -157,35 +148,7 @@ class RunMonitor:
         status = self._last_status()
         if status:
             self._show_progress(status)
-        result = "Interrupted" if self._interrupts.count else "Failed" if self._failure else "Succeeded"
-        weights = None
-        if result != "Failed":
-            try:
-                with slow_work.announce("merging the servers' weight shards into one file", self._display.note):
-                    weights, self._not_finite = retry_on_full_disk(
-                        partial(_weights, self._request.folder), self._interrupts.once
-                    )
-            except (OSError, ValueError) as error:  # ValueError means that a server has not written its shard.
-                why = f"the weights were not written: {error}"
-                if result == "Interrupted":
-                    self._display.note(why)
-                else:
-                    result = "Failed"
-                    self._failure = runner_failure("paceline", why)
-        if result == "Interrupted" and (resume_hint := self._history.resume_hint()):
-            self._display.note(resume_hint)
-        if self._failure and result == "Failed":
-            self._display.failure(self._failure)
-        summary = self._summary(result, status or {}, weights)
-        try:
-            text = json_text.dumps(summary, indent=1) + "\n"
-            path = self._request.folder / "result.json"
-            retry_on_full_disk(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
-        except OSError as error:
-            summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
-            self._display.failure(runner_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
-        self._display.result(summary)
-        return int(summary["exit_code"])
+        return RunResult(self._history, self._display, self._interrupts, self._failure).write(status or {})
 
     def _failed(self) -> bool:
         """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
@@ -396,56 +359,3 @@ class RunMonitor:
         except (OSError, ValueError):
             return self._status
         return status
-
-    def _summary(self, result: str, status: dict[str, Any], weights: str | None) -> dict[str, Any]:
-        request = self._request
-        resumed = self._history.first_request.resume
-        workers = status.get("workers", [])
-        if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
-            workers = [{**worker, "state": "finished"} for worker in workers]
-        return {
-            "result": result,
-            "exit_code": EXIT[result],
-            "training": request.training.metadata.name,
-            "topology": str(request.training.spec.topology),
-            "strategy": request.training.spec.mode,
-            "started": self._history.started.isoformat(timespec="seconds"),
-            "duration_seconds": self._history.seconds(),
-            "restarts": [asdict(restart) for restart in self._history.restarts],
-            "version": status.get("version", 0),
-            "applied_updates": status.get("applied_updates", 0),
-            **self._history.shortfalls(status),
-            "save_error": (status.get("checkpoint") or {}).get("error"),
-            "workers": workers,
-            "account": status.get("account"),
-            "findings": status.get("overall_findings", []),
-            "verdict": status.get("overall_verdict"),
-            "goodput": self._history.goodput(status.get("goodput")),
-            "reported": next((w["reported"] for w in workers if w["worker"] == 0), {}),
-            "weights_sha256": weights,
-            "loss_not_finite": status.get("loss_not_finite"),
-            "gradients_not_finite": status.get("gradients_not_finite") or {},
-            "quarantined": status.get("quarantined", []),
-            "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
-            "warnings": self._history.warnings.messages(),
-            "error": self._failure if result == "Failed" else None,
-            "explanation": explanation_of(self._failure) if self._failure and result == "Failed" else None,
-            "replay_of": str(request.replay) if request.replay else None,
-            "resumed_from": str(resumed) if resumed else None,
-            "folder": str(request.folder),
-            "machine": {"cpus": os.cpu_count(), "python": platform.python_version(), "torch": _installed("torch")},
-        }
-
-
-def _weights(folder: Path) -> tuple[str | None, str | None]:
-    """Merge the weights. Return their SHA-256 and the name of the first non-finite tensor, if any."""
-    from paceline.model import merged_weights  # Imported late, because it needs NumPy.
-
-    return merged_weights.merge(folder) if merged_weights.has_weights(folder) else (None, None)
-
-
-def _installed(package: str) -> str | None:
-    try:
-        return version(package)
-    except PackageNotFoundError:
-        return None
