@@ -7,7 +7,13 @@ from typing import Any
 
 import pytest
 
-from paceline.worker.gpu_driver import MOUNTED_LIBRARIES, Driver, explain_symmetric_memory, likely_cause
+from paceline.worker.gpu_driver import (
+    MOUNTED_LIBRARIES,
+    Driver,
+    explain_hidden_gpu,
+    explain_symmetric_memory,
+    likely_cause,
+)
 from tests.support import simulated_device
 from tests.support.runs import Run, command, environment, manifest, write
 
@@ -111,6 +117,19 @@ def test_simulated_device_reports_only_a_cpu_model_as_unused(
     assert code == 0, output
     assert ("move the model to the GPU" in output) == (unused is not None)
     assert json.loads((tmp_path / "run/status.json").read_text())["gpu_unused"] == unused
+
+
+@pytest.mark.parametrize(
+    ("message", "visible", "is_explained"),
+    [
+        ("invalid device ordinal", "1", True),
+        ("invalid device ordinal", "0,1", False),  # One of them may have failed, which a new pod can cure.
+        ("uncorrectable ECC error encountered", "1", False),
+    ],
+)
+def test_selecting_a_gpu_by_rank_recommends_the_local_rank(message, visible, is_explained):
+    explained = explain_hidden_gpu(RuntimeError(f"CUDA error: {message}"), {"CUDA_VISIBLE_DEVICES": visible})
+    assert ("select it with LOCAL_RANK" in str(explained)) == is_explained
 
 
 def test_symmetric_memory_error_recommends_the_layout_of_torchrun() -> None:

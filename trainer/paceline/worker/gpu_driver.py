@@ -69,6 +69,19 @@ def explain_symmetric_memory(error: BaseException) -> UsageError | None:
     return explained
 
 
+def explain_hidden_gpu(error: BaseException, environment: Mapping[str, str]) -> UsageError | None:
+    """Return the error to report if a worker with one visible GPU has selected another, and otherwise None."""
+    visible = environment.get(CUDA_DEVICES)
+    if "invalid device ordinal" not in str(error) or not visible or "," in visible:
+        return None
+    explained = UsageError(
+        "the script selects a GPU that this worker does not see (invalid device ordinal), because each worker sees "
+        "only its own, as device 0; select it with LOCAL_RANK or Accelerate's local_process_index, not with the rank"
+    )
+    explained.__cause__ = error
+    return explained.with_traceback(error.__traceback__)  # The failure names the line of the script.
+
+
 def likely_cause(driver: Driver, environment: Mapping[str, str], resource: str = "nvidia.com/gpu") -> str:
     """Return why PyTorch sees no GPU of this Kubernetes resource, and what to do about it."""
     if not resource.startswith("nvidia.com/"):

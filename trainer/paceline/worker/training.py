@@ -58,7 +58,7 @@ from paceline.worker import final_weights, framework_recipes, script_end
 from paceline.worker.captured_steps import CapturedSteps
 from paceline.worker.garbage_collection import ScheduledCollection
 from paceline.worker.gpu_check import GpuCheck
-from paceline.worker.gpu_driver import explain_shared_gpu, explain_symmetric_memory
+from paceline.worker.gpu_driver import explain_hidden_gpu, explain_shared_gpu, explain_symmetric_memory
 from paceline.worker.preemption import Preemption
 from paceline.worker.step_profiler import StepProfiler
 from paceline.worker.step_recorder import StepRecorder
@@ -574,7 +574,7 @@ class Training:
         """Return the error to report for one that ended the script."""
         if self.launch.shares_gpu and (refusal := explain_shared_gpu(error)):
             return refusal
-        if refusal := explain_symmetric_memory(error):
+        if refusal := explain_symmetric_memory(error) or explain_hidden_gpu(error, os.environ):
             return refusal
         error = self.backend.explain(error) if self.backend else error
         resume = self.resume
