@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,6 +24,19 @@ from paceline_core.errors import ResultsNotSaved
 
 PARTIAL = ".partial"  # The suffix under which a half-written file is set aside.
 LEFT_OUT = "credentials and files with unprintable names are not among the results"
+
+
+class ChangedFile(NamedTuple):
+    """The part of a file's status that a pass needs. Whole statuses take too much memory for 100,000 files."""
+
+    size: int
+    ctime_ns: int
+    version: int
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> "ChangedFile":
+        """Return that part of a status."""
+        return cls(status.st_size, status.st_ctime_ns, version(status))
 
 
 class FileSync:
@@ -100,7 +114,7 @@ class FileSync:
                 if not os.path.lexists(self.root / folder):
                     history.change(folder[:-1], deleted(folder[:-1], is_folder=True))
 
-    def changes(self) -> tuple[dict[str, os.stat_result], set[str]]:
+    def changes(self) -> tuple[dict[str, ChangedFile], set[str]]:
         """Return the files and links that are not stored as they are, and the names that are gone."""
         changed = {}
         gone = set(self._seen)
@@ -110,7 +124,7 @@ class FileSync:
             if version(status) == self._seen.get(name):
                 continue
             if may_leave_the_pod(name):
-                changed[name] = status
+                changed[name] = ChangedFile.of(status)
             else:
                 left_out.append(name)
                 self._seen[name] = version(status)

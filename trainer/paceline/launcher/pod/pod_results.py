@@ -174,7 +174,7 @@ class StoredResults(PodResults):
         copies = self._sync.copies
         with suppress(OSError):  # The next pass reports it.
             changed = (each for each in self._sync.changes()[0].items() if not self._backlog.has(each[0]))
-            return any(name not in copies or status.st_size <= copies[name].size for name, status in changed)
+            return any(name not in copies or file.size <= copies[name].size for name, file in changed)
         return False
 
     def report(self) -> None:

@@ -15,7 +15,7 @@ from paceline.launcher import half_stored
 from paceline.launcher.pod import upload_order
 from paceline.launcher.pod.backlog import Backlog
 from paceline.launcher.pod.captured_files import Captured, Obstacle
-from paceline.launcher.pod.file_sync import PARTIAL, FileSync, for_each
+from paceline.launcher.pod.file_sync import PARTIAL, ChangedFile, FileSync, for_each
 from paceline.launcher.pod.pod_archive import BATCH_FILES, PodArchive
 from paceline.launcher.pod.pod_messages import Progress, warn_about
 from paceline.launcher.pod.unfinished_files import OpenFiles
@@ -45,7 +45,7 @@ class UploadPass:
         self._open_files = open_files
         self._scratch = scratch
         self._state = state
-        self._changed: dict[str, os.stat_result] = {}
+        self._changed: dict[str, ChangedFile] = {}
         self._held: dict[str, Captured] = {}
         self._obstacles: dict[str, Obstacle] = {}
         self._appended = set[str]()
@@ -57,9 +57,7 @@ class UploadPass:
         own_round = archive.next_round()
         try:
             gone = self._capture_changes()
-            saves = upload_order.saves(
-                {name: each.st_ctime_ns for name, each in self._changed.items()}, archive.history
-            )
+            saves = upload_order.saves({name: each.ctime_ns for name, each in self._changed.items()}, archive.history)
             self._pending = dict(saves)
             archive.staged = {name: each for name, each in archive.staged.items() if name in saves}
             archive.history.begin_pass(awaits=archive.next_round() + 1)
@@ -85,11 +83,12 @@ class UploadPass:
         """Find the changed files, and return the names that are gone."""
         self._changed, gone = self._sync.changes()
         if self._state is State.RUNNING and self._changed:
-            for name in sorted(self._changed, key=lambda name: -self._changed[name].st_ctime_ns)[:HELD_FILES]:
+            for name in sorted(self._changed, key=lambda name: -self._changed[name].ctime_ns)[:HELD_FILES]:
                 if (captured := self._capture(name, may_copy=True)) is not None:
                     self._held[name] = captured
             # A captured file may announce others that the first look has missed.
-            self._changed = self._sync.changes()[0] | {name: each.status for name, each in self._held.items()}
+            self._changed = self._sync.changes()[0]
+            self._changed |= {name: ChangedFile.of(each.status) for name, each in self._held.items()}
             self._obstacles = {name: each for name, each in self._obstacles.items() if name in self._changed}
         self._backlog.begin_pass(self._changed)
         return gone - self._changed.keys()
@@ -112,7 +111,7 @@ class UploadPass:
         return None
 
     def _store_in_order(self, most_bytes: float) -> bool:
-        sizes = {name: each.st_size for name, each in self._changed.items()}
+        sizes = {name: each.size for name, each in self._changed.items()}
         progress = Progress("storing the working directory", sizes, is_announced=self._state is not State.RUNNING)
         committed_at = time.monotonic()
         has_listed = False
@@ -156,7 +155,7 @@ class UploadPass:
     def _stage(self, name: str, progress: Progress) -> None:
         """Upload one file without listing it, unless an earlier pass has done that."""
         archive = self._archive
-        found = version(self._changed[name])
+        found = self._changed[name].version
         if name in self._obstacles or (name in archive.staged and archive.staged[name][0] == found):
             return
         if (captured := self._held.get(name) or self._capture(name)) is None:
