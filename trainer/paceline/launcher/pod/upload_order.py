@@ -1,6 +1,7 @@
 """The order in which a pod's changed files count. Pure."""
 
 import posixpath
+import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
@@ -21,7 +22,8 @@ def saves(times: Mapping[str, int], history: FileHistory) -> dict[str, str]:
     known -= {folder for folder in young if members[half_stored.series(folder)[0]] > 1}
 
     def save(name: str) -> str:
-        return next((folder for folder in half_stored.parents(name) if folder not in known), posixpath.dirname(name))
+        new = (folder for folder in half_stored.parents(name) if folder not in known)
+        return sys.intern(next(new, posixpath.dirname(name)))  # A folder's files share one string.
 
     # Within one tick of the clock, a file such as `latest` follows the folder beside it.
     return {name: save(name) for name in sorted(times, key=lambda name: (times[name], -name.count("/"), name))}

@@ -45,7 +45,7 @@ class UploadPass:
         self._open_files = open_files
         self._scratch = scratch
         self._state = state
-        self._changed: dict[str, ChangedFile] = {}
+        self._changed: dict[str, ChangedFile] = {}  # The files that are not staged yet.
         self._held: dict[str, Captured] = {}
         self._obstacles: dict[str, Obstacle] = {}
         self._appended = set[str]()
@@ -87,6 +87,7 @@ class UploadPass:
                 if (captured := self._capture(name, may_copy=True)) is not None:
                     self._held[name] = captured
             # A captured file may announce others that the first look has missed.
+            self._changed.clear()  # This frees the memory for the second look.
             self._changed = self._sync.changes()[0]
             self._changed |= {name: ChangedFile.of(each.status) for name, each in self._held.items()}
             self._obstacles = {name: each for name, each in self._obstacles.items() if name in self._changed}
@@ -155,7 +156,7 @@ class UploadPass:
     def _stage(self, name: str, progress: Progress) -> None:
         """Upload one file without listing it, unless an earlier pass has done that."""
         archive = self._archive
-        found = self._changed[name].version
+        found = self._changed.pop(name).version
         if name in self._obstacles or (name in archive.staged and archive.staged[name][0] == found):
             return
         if (captured := self._held.get(name) or self._capture(name)) is None:
