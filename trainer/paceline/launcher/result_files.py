@@ -216,15 +216,20 @@ def first_of_run(store: Store, uid: str) -> str:
     return (uid, *_run(store, uid).earlier)[-1]
 
 
-def indexes(store: Store, uid: str) -> Iterator[tuple[str, Index]]:
-    """Yield each pod's newest index, from this training or one that it continues, in the order of the pods."""
+def indexes(store: Store, uid: str, known: dict[str, Index] | None = None) -> Iterator[tuple[str, Index]]:
+    """Yield each pod's newest index, from this training or one that it continues, in the order of the pods.
+
+    The `known` ones are not read again, which would take about 1 kB of memory for each file.
+    """
     trainings: dict[str, str] = {}
     for training in (uid, *_run(store, uid).earlier):
         for name in store.names(training):
             if name.endswith(".json") and POD.fullmatch(pod := name.removesuffix(".json")):
                 trainings.setdefault(pod, training)
     for pod in sorted(trainings, key=pod_order):
-        if (index := read(store, f"{trainings[pod]}/{index_name(pod)}", Index)) is not None:
+        if known and pod in known:
+            yield pod, known[pod]
+        elif (index := read(store, f"{trainings[pod]}/{index_name(pod)}", Index)) is not None:
             yield pod, (index if trainings[pod] == uid else _inherited(index, trainings[pod]))
 
 

@@ -41,6 +41,7 @@ class PodArchive:
         self._folder = f"{self._uid}/{launch.name}"
         self._token = secrets.token_hex(16).encode()
         self._paths = set[str]()  # All that may exist in the pod's folder.
+        self._committed: dict[str, Index] = {}  # The index that this pod has stored last, under its name.
         self.index = empty_index(launch)  # Without its files.
         self.history = FileHistory()
         self.weights: dict[str, ResultFile] = {}
@@ -70,7 +71,7 @@ class PodArchive:
 
     def indexes(self) -> dict[str, Index]:
         """Read the index of every pod."""
-        return dict(result_files.indexes(self._store, self._uid))
+        return dict(result_files.indexes(self._store, self._uid, self._committed))
 
     def begin(self) -> None:
         """Record that the script starts, and remove what a predecessor had uploaded but not listed."""
@@ -129,8 +130,10 @@ class PodArchive:
             time=int(time.time()),
             unfinished=self.index.unfinished if unfinished is None else tuple(sorted(unfinished)),
         )
-        pieces = partial(result_files.index_pieces, replace(self.index, files=files, others=others, recent=recent))
+        index = replace(self.index, files=files, others=others, recent=recent)
+        pieces = partial(result_files.index_pieces, index)
         self._store.put(f"{self._folder}.json", pieces, sum(map(len, pieces())))
+        self._committed = {self._launch.name: index}
         needed = chain(history.versions(), self.weights.values(), (file for _, file in self.staged.values()))
         unlisted = self._paths.difference(file.own_path for file in needed if not file.uid)
         self._store.remove([f"{self._folder}/{path}" for path in unlisted])
