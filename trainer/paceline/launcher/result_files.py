@@ -219,7 +219,7 @@ def first_of_run(store: Store, uid: str) -> str:
 def indexes(store: Store, uid: str, known: dict[str, Index] | None = None) -> Iterator[tuple[str, Index]]:
     """Yield each pod's newest index, from this training or one that it continues, in the order of the pods.
 
-    The `known` ones are not read again, which would take about 1 kB of memory for each file.
+    The `known` ones are not read again, which would take about 500 bytes of memory for each file.
     """
     trainings: dict[str, str] = {}
     for training in (uid, *_run(store, uid).earlier):
