@@ -8,6 +8,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
 
@@ -151,7 +152,8 @@ class Cutting:
         self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
         self.lock = threading.Lock()
         self.relayed: list[Relayed] = []
-        threading.Thread(target=self._accept, daemon=True).start()
+        self.accepting = threading.Thread(target=self._accept, daemon=True)
+        self.accepting.start()
 
     @property
     def sent(self) -> list[bytearray]:
@@ -186,7 +188,11 @@ class Cutting:
             self.done += 1
 
     def close(self) -> None:
+        """Refuse new connections, and then end the open ones."""
+        with suppress(OSError):
+            self.listener.shutdown(socket.SHUT_RDWR)  # On Linux, a blocked `accept` outlives `close`.
         self.listener.close()
+        self.accepting.join()
         for each in self.relayed:
             each.close()
 

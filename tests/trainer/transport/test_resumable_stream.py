@@ -129,6 +129,7 @@ def test_permanently_lost_shard_is_reported() -> None:
     relays[0].close()
     for server in servers:
         server.thread.join(15)
+    assert len(relays[0].relayed) == 2  # A third connection could carry one server's error to the other.
     assert str(servers[0].error) == "ps-1 was lost: its connection broke and it did not come back in 0.3 s"
     assert str(servers[1].error).startswith("ps-0 was lost: cannot reach ps-0")
 
