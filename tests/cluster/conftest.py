@@ -132,15 +132,19 @@ class ApiProxy:
     def connect(self) -> http.client.HTTPConnection:
         return UnixConnection(self._socket)
 
-    def get(self, path: str) -> dict[str, Any]:
+    def read(self, path: str) -> tuple[int, str]:
+        """Return the status code and the body."""
         connection = self.connect()
         try:
             connection.request("GET", path)
             response = connection.getresponse()
-            body = response.read()
+            return response.status, response.read().decode()
         finally:
             connection.close()
-        assert response.status == http.HTTPStatus.OK, f"GET {path}: {response.status} {body.decode()}"
+
+    def get(self, path: str) -> dict[str, Any]:
+        status, body = self.read(path)
+        assert status == http.HTTPStatus.OK, f"GET {path}: {status} {body}"
         return json.loads(body)
 
 
@@ -199,6 +203,11 @@ class Trainings:
     def pods(self, name: str, what: str = "") -> list[dict[str, Any]]:
         selector = f"paceline.dev/training={name}" + (f",paceline.dev/role={what}" if what else "")
         return API.get(f"/api/v1/namespaces/{self.namespace}/pods?labelSelector={selector}")["items"]
+
+    def log(self, pod: str) -> str:
+        """Return the trainer's log, which is empty until its container has started."""
+        status, body = API.read(f"/api/v1/namespaces/{self.namespace}/pods/{pod}/log?container=trainer")
+        return body if status == http.HTTPStatus.OK else ""
 
     def live_status(self, pod: str) -> dict[str, Any]:
         """Return the /status of server 0 or the coordinator in this pod."""

@@ -53,7 +53,7 @@ def test_renewed_certificates_reach_running_pods(trainings: Trainings) -> None:
     secret = old_secret(trainings.get("lasting"))
     kubectl("create", "-f", "-", text=json.dumps(secret))
     trainings.kubectl("patch", "dt", "lasting", "--type=merge", "-p", '{"spec":{"runPolicy":{"suspend":false}}}')
-    wait_for(lambda: "renewed" in trainings.kubectl("logs", "lasting-worker-0", check=False), "new files in a pod")
+    wait_for(lambda: "renewed" in trainings.log("lasting-worker-0"), "new files in a pod")
     status = trainings.wait("lasting")
     assert (status["phase"], status["restarts"]) == ("Succeeded", 0)
     name = labels.secret_name("lasting", trainings.get("lasting")["metadata"]["uid"])

@@ -72,8 +72,7 @@ def user(trainings, tmp_path):
 
 def starts(trainings):
     """Wait until worker 0's pod has trained, and return the epochs at which the ranks started."""
-    logs = ("logs", "train-worker-0", "-c", "trainer")
-    return wait_for(lambda: re.findall(r"trained from (.*)", trainings.kubectl(*logs, check=False)), "eight epochs")
+    return wait_for(lambda: re.findall(r"trained from (.*)", trainings.log("train-worker-0")), "eight epochs")
 
 
 def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
