@@ -45,6 +45,7 @@ TORN_DOWN = re.compile(
     r"|builtins|concurrent|copyreg|logging|multiprocessing|os|_signal|sys|threading|time|typing|warnings)\b"
 )
 LAUNCHERS = ("paceline.cli", "torch.distributed.run", "# launcher")  # Prefixes of an argument.
+TORCHRUN_HANDLER = "torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler"
 MAX_DESCRIPTORS = 32
 BASE_PATH = list(sys.path)
 BASE_ENVIRONMENT = dict(os.environ)
@@ -205,6 +206,8 @@ def become(request: forking.ForkRequest, descriptors: list[int], report: int) ->
         kept.append(connection.fileno())
         forking.ForkingPopen.template = forking.Template(connection, BASE_ENVIRONMENT)
         subprocess.Popen = forking.ForkingPopen
+        if handler := sys.modules.get(TORCHRUN_HANDLER):  # A layer has imported it, and it holds the original class.
+            handler.Popen = forking.ForkingPopen
     if request.new_session:
         os.setsid()
     else:
