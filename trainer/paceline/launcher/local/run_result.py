@@ -38,7 +38,7 @@ class RunResult:
         weights = None
         if result != "Failed":
             try:
-                with slow_work.announce("merging the servers' weight shards into one file", self._display.note):
+                with slow_work.announce("merging the final weights into one file", self._display.note):
                     weights, self._not_finite = retry_on_full_disk(
                         partial(_weights, self._request.folder), self._interrupts.once
                     )
