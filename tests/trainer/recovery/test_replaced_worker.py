@@ -28,6 +28,7 @@ def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
 @pytest.mark.scalable
 @pytest.mark.timeout(240 + 60 * SAMPLE)
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.sweep_except("Synchronous")  # For AllReduce, test_ring_recovery.py proves the same.
 def test_killed_worker_is_replaced_with_exact_result(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
