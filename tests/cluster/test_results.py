@@ -5,7 +5,9 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 
+import psutil
 import pytest
 import yaml
 
@@ -75,6 +77,14 @@ def starts(trainings):
     return wait_for(lambda: re.findall(r"trained from (.*)", trainings.log("train-worker-0")), "eight epochs")
 
 
+def signal_session(process, number):
+    """Signal the command that `process` has started through setsid, along with its children."""
+    for child in psutil.Process(process.pid).children(recursive=True):
+        with suppress(ProcessLookupError):
+            if os.getsid(child.pid) == child.pid:
+                os.killpg(child.pid, number)
+
+
 def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
     (user.folder / "train.py").write_text(SCRIPT + FAULTS)
     manifest = training("train", ["python", "train.py"], workers=2, strategy="AllReduce", backoffLimit=1)
@@ -106,12 +116,13 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
 def test_without_storage_ranks_restart_alike_and_a_sleeping_laptop_learns_of_its_loss(trainings, user):
     (user.folder / "train.py").write_text(SCRIPT + AWAITS_THE_END)
     words = [sys.executable, "-P", "-m", "paceline.cli", "submit", "train.py", "--workers", "2", "--follow"]
-    command = inside("env", f"KUBECONFIG={user.kubeconfig}", *words)
+    # When its own child stops, nsenter stops too, and may do so only after the SIGCONT. So setsid stands between them.
+    command = inside("setsid", "--fork", "--wait", "env", f"KUBECONFIG={user.kubeconfig}", *words)
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    with subprocess.Popen(command, cwd=user.folder, start_new_session=True, **pipes) as laptop:
+    with subprocess.Popen(command, cwd=user.folder, **pipes) as laptop:
         try:
             assert any(line.startswith("Running") for line in laptop.stdout)
-            os.killpg(laptop.pid, signal.SIGSTOP)
+            signal_session(laptop, signal.SIGSTOP)
             starts(trainings)
             trainings.kubectl("delete", "pod", "train-worker-1", "--wait=false")
             trainings.until("train", attempt=1, phase="Running")
@@ -120,11 +131,11 @@ def test_without_storage_ranks_restart_alike_and_a_sleeping_laptop_learns_of_its
             sleeps_on = f"touch /tmp/end; until [ -e {index} ]; do sleep 0.1; done; touch -d '1 hour ago' {index}"
             trainings.kubectl("exec", "train-worker-0", "--", "sh", "-c", sleeps_on, check=False)
             status = trainings.wait("train")
-            os.killpg(laptop.pid, signal.SIGCONT)
+            signal_session(laptop, signal.SIGCONT)
             output = laptop.communicate()[0]
         finally:
             if laptop.poll() is None:
-                os.killpg(laptop.pid, signal.SIGKILL)
+                signal_session(laptop, signal.SIGKILL)
     (condition,) = (each for each in status["conditions"] if each["type"] == "ResultsSaved")
     assert (status["phase"], condition["status"], condition["reason"]) == ("Succeeded", "False", "NotFetched")
     assert laptop.returncode == 1
