@@ -1,4 +1,4 @@
-"""A pytest plugin that makes collection cheaper, because every pytest-xdist worker collects all tests."""
+"""A pytest plugin that makes it cheaper to collect tests, which every pytest-xdist worker does, and garbage."""
 
 import fcntl
 import gc
@@ -17,6 +17,16 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_collector_pauses() -> None:
+    """Keep the garbage collector from scanning what earlier test files have imported and cached.
+
+    That would stop all threads for over a second, which is longer than the timeouts of some in-process servers.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
