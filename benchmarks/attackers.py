@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from paceline.transport import tls_contexts
-from paceline.transport.channel import Channel
-from paceline.transport.frames import CONTROL_LIMIT, FrameKind, Header
+from paceline.base.transport import tls_contexts
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import CONTROL_LIMIT, FrameKind, Header
 from paceline_core.errors import PacelineError, PeerLost
 from paceline_credentials import host_name
 

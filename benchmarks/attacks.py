@@ -12,7 +12,7 @@ import psutil
 
 from benchmarks.attackers import ATTACKS, LARGE, Target
 from benchmarks.runs import begin
-from paceline_core.launch import Launch
+from paceline_core.lifecycle.launch import Launch
 
 WORKERS, ROUNDS, SECONDS, SETTLED_STEPS = 2, 5, 2.0, 200
 RATES = ((100, 1), (1000, 10))  # attempts in a second of one attacker: small ones, and those of MiB

@@ -78,7 +78,7 @@ def serve(settings: dict[str, Any]) -> None:
 
 def worker(model: torch.nn.Module, _: Any, settings: dict[str, Any]) -> Callable[[torch.Tensor], None]:
     """Connect, and return the function that makes a step."""
-    from paceline.model.heap import keep_freed_memory  # An older release, as a baseline, lacks this module.
+    from paceline.training.model.heap import keep_freed_memory  # An older release, as a baseline, lacks this module.
 
     keep_freed_memory()
     connection = socket.socket()

@@ -27,9 +27,9 @@ import numpy
 from benchmarks.peers import SCRIPTS as PEERS
 from benchmarks.peers import PeerRun, environment_of
 from benchmarks.runs import environment, launched
-from paceline.reports.charts import axes, svg_chart
-from paceline.reports.charts.downsampling import Point
-from paceline.reports.sources import local_process
+from paceline.diagnosis.reports.charts import axes, svg_chart
+from paceline.diagnosis.reports.charts.downsampling import Point
+from paceline.diagnosis.reports.sources import local_process
 
 WORKERS = 16
 LEAST = 12

@@ -18,7 +18,7 @@ import aiohttp
 import yaml
 from typing_extensions import override
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.kubernetes_api.cluster import IN_FLIGHT
 from paceline_operator.objects import labels
 from paceline_operator.objects.pods import PodBuilder, Subject

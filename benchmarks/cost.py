@@ -20,9 +20,9 @@ LIMIT = 0.01
 # Without: hooks, marks, rows, traces and reports do nothing; what the exchange itself needs stays.
 SCRIPT = """
 import functools, json, threading, time, timeit, torch, paceline
-from paceline.telemetry.worker import phase_clock
-from paceline.telemetry.worker import phase_hooks
-from paceline.telemetry.worker import reporter, stack_sampler, step_record
+from paceline.diagnosis.probe import phase_clock
+from paceline.diagnosis.probe import phase_hooks
+from paceline.diagnosis.probe import reporter, stack_sampler, step_record
 measured = True
 stack_sampler.EARLY_SAMPLES = 0
 reporter.DETAILS_PERIODS *= 2  # Only half of the time is measured.

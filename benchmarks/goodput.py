@@ -47,8 +47,8 @@ TLS_PAIR = """
 import json, socket, ssl, sys, time, pathlib
 rank, folder = int(sys.argv[1]), pathlib.Path(sys.argv[3])
 from paceline_credentials import files as credential_files
-from paceline.transport import endpoint
-from paceline.transport import tls_contexts
+from paceline.base.transport import endpoint
+from paceline.base.transport import tls_contexts
 GOAL = 2 << 30
 if rank == 0:
     credential_files.write(folder / "made", "bench", ["ps-0"], 1)

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from benchmarks.step_runs import WARM_UP_STEPS, Run
 from benchmarks.table_runs import under_paceline
-from paceline.checkpoint.commit import NOT_SAVED
-from paceline_core.launch import NEWEST
+from paceline.training.checkpoint.commit import NOT_SAVED
+from paceline_core.lifecycle.launch import NEWEST
 
 
 @dataclass(frozen=True)

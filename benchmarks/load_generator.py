@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.model.signature import Signature, TensorInfo
-from paceline.transport import endpoint
-from paceline.transport.channel import Channel
-from paceline.transport.frames import FrameKind, Header
-from paceline_core.attribution import PHASES
-from paceline_core.launch import Launch, Role
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.training.model.signature import Signature, TensorInfo
+from paceline_core.diagnosis.attribution import PHASES
+from paceline_core.lifecycle.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 
 WEIGHTS = TensorInfo("weight", (16_384,), "float32")  # Small, so that the work per worker is not hidden by its bytes.

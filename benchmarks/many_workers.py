@@ -11,10 +11,10 @@ from contextlib import ExitStack, closing
 from typing import NamedTuple
 
 from benchmarks import load_generator
-from paceline_core.events import Joined, Postpone, Pushed, Reject, Reply
 from paceline_core.spec import ParameterServer
-from paceline_core.state_machine import StateMachine
 from paceline_core.strategies import STRATEGIES
+from paceline_core.updates.events import Joined, Postpone, Pushed, Reject, Reply
+from paceline_core.updates.state_machine import StateMachine
 
 REPEATS = 3
 EVENTS = 40_000

@@ -26,8 +26,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from benchmarks.runs import environment
-from paceline.observe import rank_logs
-from paceline.telemetry import cgroups
+from paceline.base import cgroups
+from paceline.diagnosis.observe import rank_logs
 
 ROOM = 800e6
 HEALTHY_SECONDS = 75

@@ -19,9 +19,9 @@ import msgspec
 from benchmarks import diagnosis, networks
 from benchmarks.runs import environment
 from benchmarks.slowed_scripts import script
-from paceline.observe.analysis import Analysis
-from paceline.observe.rank_logs import LogName, LogWriter, Record
-from paceline.observe.settings import Settings
+from paceline.diagnosis.observe.analysis import Analysis
+from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
+from paceline.diagnosis.observe.settings import Settings
 from tests.support.observed_jobs import record
 
 RANKS = 1000

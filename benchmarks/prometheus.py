@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import yaml
 
-from paceline.launcher.local import ports
+from paceline.launch.local import ports
 
 READY_SECONDS = 60.0
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 from benchmarks.prometheus import Prometheus
 from charts.dashboards import filled, queries
-from paceline.control.plane import ControlPlane
-from paceline.telemetry import http_pages, metrics
-from paceline.telemetry.reported_step import ReportedStep
-from paceline_core import metric_series
-from paceline_core.attribution import PHASES
-from paceline_core.launch import Launch, Role
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.telemetry import http_pages, metrics
+from paceline.training.control.plane import ControlPlane
+from paceline_core.diagnosis.attribution import PHASES
+from paceline_core.lifecycle.launch import Launch, Role
+from paceline_core.reporting import metric_series
 from paceline_core.spec import TrainingSpec
 
 WORKERS, SLOW = 10_000, 1234

@@ -19,7 +19,7 @@ import psutil
 
 from benchmarks.networks import Host
 from benchmarks.runs import environment
-from paceline_core.launch import Launch, replicas
+from paceline_core.lifecycle.launch import Launch, replicas
 from paceline_core.spec import TrainingSpec
 from paceline_credentials import files as credential_files
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.step_runs import Process, Run, running
-from paceline_core.launch import Launch, Role, replicas
+from paceline_core.lifecycle.launch import Launch, Role, replicas
 from paceline_core.spec import TrainingSpec
 
 MAX_STALENESS = 256  # More than the updates in any turn, so that every gradient that is counted was also applied.

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from paceline.transport import endpoint, listening
-from paceline.transport.frames import FrameKind, Header
-from paceline.transport.tls_contexts import ServerContext, client_context
+from paceline.base.transport import endpoint, listening
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.base.transport.tls_contexts import ServerContext, client_context
 from paceline_credentials import files as credential_files
 from paceline_credentials import host_name
 

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paceline.launcher.pod.working_directory import volume_of
-from paceline.manifest.scripts import Script
-from paceline_core import results_policy, validation
-from paceline_core.launch import Launch, Role
-from paceline_core.timeouts import Timeouts
+from paceline.base.manifest.scripts import Script
+from paceline.launch.pod.working_directory import volume_of
+from paceline_core.lifecycle.launch import Launch, Role
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import results_policy, validation
 from tests.support import s3
 
 FILES = 100_000

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.runs import train
-from paceline_core import advice
-from paceline_core.attribution import PHASES
+from paceline_core.diagnosis import advice
+from paceline_core.diagnosis.attribution import PHASES
 from paceline_core.modes import MODES
 from paceline_core.strategies import STRATEGIES
 

@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from paceline.telemetry import metrics as trainer
-from paceline_core.metric_series import DETAILED_WORKERS, STANDARD_WORKERS, Metric
+from paceline.diagnosis.telemetry import metrics as trainer
+from paceline_core.reporting.metric_series import DETAILED_WORKERS, STANDARD_WORKERS, Metric
 from paceline_operator.observability import metrics as operator
 
 TARGET = Path(__file__).with_name("metrics.md")

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from paceline_core.pod_template import PodTemplate
+from paceline_core.manifest.pod_template import PodTemplate
 from paceline_core.spec import DistributedTraining
 from paceline_operator.definition import status_schema
 

@@ -91,7 +91,9 @@ def test_recipe_names_every_file_that_changes(copy: Copy) -> None:
 
 
 def test_recipe_strategy_passes_the_contract_tests(copy: Copy) -> None:
-    output = copy.run("-m", "pytest", "tests/core/test_strategy.py", "tests/core/test_replay.py", "-k", "Share")
+    output = copy.run(
+        "-m", "pytest", "tests/core/updates/test_strategy.py", "tests/core/updates/test_replay.py", "-k", "Share"
+    )
     assert "2 passed" in output, output
 
 

@@ -24,7 +24,7 @@ CONSTRAINTS = ROOT / ".ci/constraints.txt"
 IMPORT_THE_CLIENT = """
 import importlib, importlib.util, pkgutil
 assert importlib.util.find_spec("torch") is None
-for name in ("paceline.client", "paceline.reports.sources", "paceline.checkpoint.storage", "paceline.storage"):
+for name in ("paceline.client", "paceline.diagnosis.reports.sources", "paceline.training.checkpoint.storage", "paceline.base.storage"):
     for module in pkgutil.iter_modules(importlib.import_module(name).__path__):
         importlib.import_module(f"{name}.{module.name}")
 """

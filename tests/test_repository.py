@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from paceline import manifest
-from paceline_core.validation import problems
+from paceline.base import manifest
+from paceline_core.manifest.validation import problems
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

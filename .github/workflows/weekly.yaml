@@ -21,8 +21,8 @@ jobs:
           - target: test-lowest
           - {target: test CONSTRAINTS=, python: "3.13"}
           - {target: sweep-local, part: tests/compatibility}
-          - {target: sweep-local, part: tests/trainer/backends}
-          - {target: sweep-local, part: tests/trainer --ignore=tests/trainer/backends}
+          - {target: sweep-local, part: tests/trainer/training/backends}
+          - {target: sweep-local, part: tests/trainer --ignore=tests/trainer/training/backends}
           - {target: sweep-local, part: tests --ignore=tests/trainer --ignore=tests/compatibility}
           - target: sweep-cuda
           - target: sweep-cluster

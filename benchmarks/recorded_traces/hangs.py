@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from paceline._torch.flight_recorder import traffic_of
+from paceline.diagnosis._torch.flight_recorder import traffic_of
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Idle

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 from unittest.mock import sentinel
 
 from benchmarks.recorded_traces.stragglers import covered
-from paceline._torch.code_sites import Owner, Site
-from paceline.telemetry.reported_step import BETWEEN, ReportedStep
-from paceline.telemetry.worker.phase_clock import Step
-from paceline.telemetry.worker.sample_totals import SampleTotals
-from paceline.telemetry.worker.stack_sampler import MEAN_SECONDS, Sample
+from paceline.diagnosis._torch.code_sites import Owner, Site
+from paceline.diagnosis.probe.phase_clock import Step
+from paceline.diagnosis.probe.sample_totals import SampleTotals
+from paceline.diagnosis.probe.stack_sampler import MEAN_SECONDS, Sample
+from paceline.diagnosis.records.reported_step import BETWEEN, ReportedStep
 from paceline_core.diagnosis.analysis import Analysis
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.samples import MAX_ENTRIES

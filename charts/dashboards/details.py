@@ -2,7 +2,7 @@
 
 from charts.dashboards.panels import coloured, heatmap, lines
 from charts.dashboards.queries import CHOSEN, NAMESPACES, Presence, Target, mean, of, rate, total
-from paceline_core import palette
+from paceline_core.reporting import palette
 
 APPLY = "paceline_server_apply_seconds"
 PULL = "paceline_server_pull_seconds"

@@ -34,7 +34,8 @@ from charts.dashboards.queries import (
     rate,
     total,
 )
-from paceline_core import modes, palette
+from paceline_core import modes
+from paceline_core.reporting import palette
 
 LAG_SHARE = "training_worker:paceline_lag_share:ratio5m"
 LAG = "training_worker:paceline_lag_per_round_seconds:mean5m"

@@ -3,7 +3,7 @@
 from charts.dashboards.layout import Dashboard, Row, Variable, restarts
 from charts.dashboards.panels import GREEN, RED, YELLOW, coloured, lines, link, override, stat, steps, table
 from charts.dashboards.queries import NAMESPACES, WHOLE, Presence, Target, within
-from paceline_core import palette
+from paceline_core.reporting import palette
 
 ACTIVE = within("training:paceline_active:group")
 PHASE = f"max by (namespace, training, phase) ({within('paceline_training_phase')})"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import bad_nodes, observe, resumption, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, clear
 from paceline_operator.decisions.observe import Pod

@@ -12,7 +12,7 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import ParamSpec, TypeVar
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator import clock
 from paceline_operator.apply import Applier
 from paceline_operator.decisions import in_place, observe, pod_failures, status, training_answer

@@ -17,8 +17,8 @@ from grafana_foundation_sdk.models import dashboard as schema
 
 from charts.dashboards import DASHBOARDS, Query, __main__, filled, queries
 from charts.dashboards.layout import Dashboard
-from paceline.telemetry import metrics as trainer
-from paceline_core.metric_series import Metric, MetricKind
+from paceline.diagnosis.telemetry import metrics as trainer
+from paceline_core.reporting.metric_series import Metric, MetricKind
 from paceline_operator.observability import metrics as operator
 
 ROOT = Path(__file__).parents[2]

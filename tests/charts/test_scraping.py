@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.objects.pods import METRICS_PORT, Object
 from tests.operator.builders import a_spec, a_subject, built_pod
 from tests.support.charts_chart import CHART, of_kind, render

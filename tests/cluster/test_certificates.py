@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_credentials import Authority
 from paceline_operator.objects import credentials, labels, owned
 from paceline_operator.objects.pods import Subject

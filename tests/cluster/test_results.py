@@ -11,7 +11,7 @@ import psutil
 import pytest
 import yaml
 
-from paceline_core import results_policy
+from paceline_core.manifest import results_policy
 from tests.cluster.conftest import OWN_ONLY, checkpoint_volume, inside, training, wait_for
 from tests.cluster.test_submit import a_user
 

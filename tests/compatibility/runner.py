@@ -16,10 +16,10 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.all_reduce.coordinator import Coordinator
-from paceline.backends.parameter_server.service import ParameterService
-from paceline.model import merged_weights, weight_files
-from paceline_core.launch import Launch, Role
+from paceline.training.backends.all_reduce.coordinator import Coordinator
+from paceline.training.backends.parameter_server.service import ParameterService
+from paceline.training.model import merged_weights, weight_files
+from paceline_core.lifecycle.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from tests.compatibility.table import Row
 from tests.support import simulated_device

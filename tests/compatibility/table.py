@@ -9,7 +9,7 @@ SERVERS = ("Synchronous", "Asynchronous")
 
 # In front of every script. Alone a script sees the whole batch; two workers see a half each, so that the mean of their
 # gradients is that of the whole. In Asynchronous the second worker joins and leaves at once: with two, what becomes of
-# the weights is a matter of the order of arrival (tests/trainer/launcher/test_runs.py replays such runs), and no one process
+# the weights is a matter of the order of arrival (tests/trainer/launch/test_runs.py replays such runs), and no one process
 # makes the same steps.
 PRELUDE = """
 import torch, paceline

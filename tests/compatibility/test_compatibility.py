@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.telemetry import http_pages
+from paceline.diagnosis.telemetry import http_pages
 from tests.compatibility.checks import REPORTED_BY_COORDINATOR, check_row
 from tests.compatibility.rows import ROWS
 from tests.compatibility.rows.tables import TABLES

@@ -11,7 +11,7 @@ from pprint import pformat
 from typing import Any
 
 from paceline_core import modes
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.objects import labels
 from tests.control_plane.admin import TRAININGS, Object
 from tests.control_plane.operated import Operated

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from paceline_core.diagnosis.memory import Growth, MemoryStatus
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Collective, End, Idle, Traffic
-from paceline_core.memory import Growth, MemoryStatus
 
 BACKWARD = Idle(300, True, "train.py:35", "backward")
 BARRIER = Idle(300, True, "train.py:41", "barrier")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paceline_core.metric_series import Metric, MetricKind, exported, level, why
+from paceline_core.reporting.metric_series import Metric, MetricKind, exported, level, why
 from paceline_core.spec import Level, TrainingSpec
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline.telemetry import http_pages
+from paceline.diagnosis.telemetry import http_pages
 from tests.compatibility.checks import REPORTED_BY_COORDINATOR, check_row
 from tests.compatibility.rows import ROWS
 from tests.compatibility.runner import Hosts

@@ -59,11 +59,11 @@ def test_graph_in_the_ring_of_a_local_steps_pod(tmp_path, control, way):
 THREADS = """
 import contextlib, os, torch
 from concurrent.futures import ThreadPoolExecutor
-from paceline.backends.parameter_server.client.shard_connection import _wait_for
+from paceline.training.backends.parameter_server.client.shard_connection import _wait_for
 from paceline.doctor import findings, torch_trials
-from paceline.telemetry.worker.device_timeline import DeviceTimeline
-from paceline.telemetry.worker.reporter import Reporter
-from paceline_core.launch import Launch
+from paceline.diagnosis.probe.device_timeline import DeviceTimeline
+from paceline.diagnosis.probe.reporter import Reporter
+from paceline_core.lifecycle.launch import Launch
 from threading import Event
 
 # The steps before the doctor's capture are reported during it.

@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from paceline import cli
-from paceline.backends.parameter_server.server.sequencer import read_arrivals
+from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
 from paceline_core.errors import ReplayError
 from tests.support.hostile_folders import ROWS, arguments
 from tests.support.seeds import examples

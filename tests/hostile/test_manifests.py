@@ -12,8 +12,9 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline import cli, manifest
-from paceline.manifest import nodes
+from paceline import cli
+from paceline.base import manifest
+from paceline.base.manifest import nodes
 from paceline_core.errors import SpecError
 from tests.support.seeds import examples
 

@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline import cli, manifest
-from paceline.files import private_writing
-from paceline.manifest.redaction import HIDDEN, masked, redacted, secret
+from paceline import cli
+from paceline.base import manifest
+from paceline.base.files import private_writing
+from paceline.base.manifest.redaction import HIDDEN, masked, redacted, secret
 from tests.support.runs import command, environment, write
 from tests.support.runs import manifest as a_training
 from tests.support.seeds import examples

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
-from paceline.launcher.local.display import TextDisplay
-from paceline.reports.sources import local_process
-from paceline.terminal.text import printable, printable_lines
+from paceline.base.terminal.text import printable, printable_lines
+from paceline.diagnosis.reports.sources import local_process
+from paceline.launch.local.display import TextDisplay
 from tests.support.run_builders import a_result, a_run, a_status, a_worker, serving
 
 from .checks import check_output

@@ -16,12 +16,12 @@ from markupsafe import Markup
 from charts.dashboards import filled
 from charts.dashboards.layout import Row
 from charts.dashboards.panels import Panel
-from paceline.reports import formatting, rendering
-from paceline.reports.charts import axes, svg_chart
-from paceline.reports.charts.downsampling import Point
-from paceline.reports.charts.svg_chart import Chart, Line
-from paceline.reports.sections import Section
-from paceline_core import palette
+from paceline.diagnosis.reports import formatting, rendering
+from paceline.diagnosis.reports.charts import axes, svg_chart
+from paceline.diagnosis.reports.charts.downsampling import Point
+from paceline.diagnosis.reports.charts.svg_chart import Chart, Line
+from paceline.diagnosis.reports.sections import Section
+from paceline_core.reporting import palette
 from tests.observability.browser import BROWSER
 from tests.observability.grafana import Viewer
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from charts.dashboards.queries import Presence
-from paceline.reports.charts.downsampling import Point
+from paceline.diagnosis.reports.charts.downsampling import Point
 from tests.cluster.conftest import wait_for
 from tests.observability import browser, grafana, runs
 from tests.observability.drawing import PICTURES, Page

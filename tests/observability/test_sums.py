@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families as parse
 
-from paceline_core.attribution import PHASES
-from paceline_core.goodput import Loss
+from paceline_core.diagnosis.attribution import PHASES
+from paceline_core.diagnosis.goodput import Loss
 from paceline_core.modes import MODES
 from tests.support.runs import Outcome, Run
 

@@ -4,8 +4,8 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from paceline_core.in_place import Action, Exit, Order, Report
-from paceline_core.launch import Role
+from paceline_core.lifecycle.in_place import Action, Exit, Order, Report
+from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.decision import Decision, DecisionSettings, Observed, pods_of
 from paceline_operator.decisions.in_place import Received, as_reported

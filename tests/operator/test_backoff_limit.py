@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from paceline_core.launch import Role
-from paceline_core.restart_policy import ABORTED
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.restart_policy import ABORTED
 from paceline_operator.decisions.failure_policy import UNANSWERED_SECONDS
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.decisions.persisted_state import PersistedState

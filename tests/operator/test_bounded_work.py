@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator import failure_bursts, status_writer, workqueue
 from paceline_operator.decisions import observe
 from paceline_operator.failure_bursts import FailureBursts

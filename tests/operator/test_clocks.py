@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.clock import SlewedClock
 from paceline_operator.decisions import observe, pod_failures
 from paceline_operator.decisions.persisted_state import text

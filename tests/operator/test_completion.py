@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.modes import MODES
-from paceline_core.number_ranges import numbers, ranges
+from paceline_core.reporting.number_ranges import numbers, ranges
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.observe import End, Trouble
 from paceline_operator.decisions.persisted_state import TRAINING, PersistedState

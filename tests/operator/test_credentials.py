@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 
 import paceline_credentials
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.objects import credentials, owned, pods
 from tests.operator.builders import a_spec, a_subject
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.completion import SAVING_SECONDS

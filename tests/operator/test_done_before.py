@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import UNNEEDED_SECONDS
 from paceline_operator.decisions.observe import End

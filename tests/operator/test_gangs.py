@@ -3,7 +3,7 @@
 import kubernetes_validate
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.objects import quantity
 from paceline_operator.scheduling.gangs import SCHEDULERS

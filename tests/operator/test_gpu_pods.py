@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from paceline_core import devices
-from paceline_core.launch import Role, local_environments
+from paceline_core.lifecycle import devices
+from paceline_core.lifecycle.launch import Role, local_environments
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.decisions.training_answer import TrainingProgress
 from paceline_operator.objects import owned, pods

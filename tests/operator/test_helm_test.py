@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core import validation
+from paceline_core.manifest import validation
 from paceline_operator import helm_test
 from paceline_operator.kubernetes_api.cluster import Key
 from tests.operator.api import Api, run

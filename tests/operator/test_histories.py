@@ -14,8 +14,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from paceline_core.in_place import Action
-from paceline_core.launch import Role
+from paceline_core.lifecycle.in_place import Action
+from paceline_core.lifecycle.launch import Role
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import observe

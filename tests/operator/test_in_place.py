@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from paceline_core import in_place as contract
-from paceline_core.in_place import Action, Order
-from paceline_core.launch import Launch, Role
+from paceline_core.lifecycle import in_place as contract
+from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.launch import Launch, Role
 from paceline_operator.decisions import status
 from paceline_operator.decisions.completion import RELEASE_SECONDS
 from paceline_operator.decisions.decide import decide

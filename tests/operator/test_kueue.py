@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.scheduling.kueue import admission, request

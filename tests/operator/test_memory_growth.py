@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.memory import Growth, MemoryStatus
+from paceline_core.diagnosis.memory import Growth, MemoryStatus
 from paceline_operator.decisions.failure_message import explained
 from paceline_operator.decisions.failure_policy import unrecorded
 from tests.operator.api import TIME, Api, Operator, answer, run, running

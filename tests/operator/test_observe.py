@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.observe import End, Trouble, seconds
 from paceline_operator.kubernetes_api.kubelet import newest_warning

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.kubernetes_api import deep_json, partial_objects
 from paceline_operator.watches.cached_pod import REMEMBERED

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.kubernetes_api.api_errors import ObjectRefused
 from paceline_operator.objects import quantity
 from tests.operator.api import Api, Operator, run

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from paceline_core import results_policy
-from paceline_core.launch import RUN_ID, Launch, Role, local_environments
+from paceline_core.lifecycle.launch import RUN_ID, Launch, Role, local_environments
+from paceline_core.manifest import results_policy
 from paceline_core.modes import MODES
 from paceline_operator.objects import owned, pods
 from tests.operator.builders import UID, a_spec, a_subject, built_pod

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.failure_policy import SETTLE_SECONDS

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline_core.results_policy import CONDITION, Outcome
+from paceline_core.manifest.results_policy import CONDITION, Outcome
 from paceline_operator.decisions import status
 from paceline_operator.decisions.decision import TRANSFER_SECONDS
 from paceline_operator.decisions.observe import End

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import NEWEST, Launch, Role
+from paceline_core.lifecycle.launch import NEWEST, Launch, Role
 from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions import resumption, training_answer
 from paceline_operator.decisions.decide import decide

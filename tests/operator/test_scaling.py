@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from kubernetes.aio import client
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import status
 from paceline_operator.decisions.decide import decide

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.objects.node_preferences import DO_NOT_EVICT
 from tests.operator.builders import a_spec, a_subject, built_pod
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import slow_starts
 from paceline_operator.decisions.decision import pods_of
 from paceline_operator.decisions.observe import Trouble

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from paceline_core.advice import Advice
+from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import Cause
 from paceline_core.status import Verdict
 from paceline_operator.decisions import status, training_answer

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.telemetry import failure
+from paceline.diagnosis.probe import failure
 from paceline_core.errors import PeerLost, UsageError
 from paceline_operator.decisions.termination_message import details
 

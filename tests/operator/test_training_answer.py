@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.advice import Advice
+from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import Cause
 from paceline_core.modes import MODES
 from paceline_core.status import Verdict

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import TrainingProgress

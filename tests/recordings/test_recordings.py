@@ -6,10 +6,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from paceline.observe.job_statistics import JobStatistics
-from paceline.observe.rank_logs import Record
-from paceline.reports.sources.observed_run import spec_of
-from paceline_core.launch import Launch, Role
+from paceline.diagnosis.observe.job_statistics import JobStatistics
+from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.reports.sources.observed_run import spec_of
+from paceline_core.lifecycle.launch import Launch, Role
 
 
 def analyzed(name):

@@ -16,7 +16,6 @@ import yaml
 
 import paceline
 from paceline.cli import commands
-from paceline.telemetry import metrics
 from paceline_core import errors
 from paceline_core.spec import DistributedTraining
 
@@ -73,6 +72,8 @@ def chart_values(root: Path) -> Iterator[str]:
 def metric_names(root: Path) -> Iterator[str]:
     flat = (root / "operator/paceline_operator/metrics.py").exists()  # The layout of f05779f.
     operator = importlib.import_module(f"paceline_operator{'' if flat else '.observability'}.metrics")
+    has_wings = (root / "trainer/paceline/diagnosis").exists()  # The layout since 0.4.0.
+    metrics = importlib.import_module(f"paceline{'.diagnosis' if has_wings else ''}.telemetry.metrics")
     for metric in (*metrics.WORKER, *metrics.SERVER, *operator.DECLARED):
         yield f"{metric.name} is a {metric.kind}"
         yield from (f"{metric.name} has the label {label}" for label in metric.labels)

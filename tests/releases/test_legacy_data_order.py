@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader
 
-from paceline.data.datasets import DataSets
-from paceline.data.legacy_shard import legacy_batch_source
+from paceline.training.data.datasets import DataSets
+from paceline.training.data.legacy_shard import legacy_batch_source
 from tests.support.sessions import NobodyElse
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
-from paceline.launcher import submitted_code
+from paceline.launch import submitted_code
 from paceline_operator.objects.pods import Subject, problems
 from tests.releases import FIXTURES
 
@@ -20,7 +20,7 @@ def test_submitted_code_unpacks_where_its_pod_expects_it(stored: Path, tmp_path:
 
     pod = training["spec"]["workers"]["template"]["spec"]
     *_, module, archive, sha256 = pod["initContainers"][0]["command"]
-    assert module == submitted_code.__name__
+    assert module == "paceline.launcher.submitted_code"
     assert submitted_code.main([str(stored / Path(archive).name), sha256], tmp_path) == 0
     working_folder = Path(pod["containers"][0]["workingDir"]).relative_to(submitted_code.FOLDER)
     assert "paceline.distribute(" in (tmp_path / working_folder / "train.py").read_text()

@@ -9,10 +9,10 @@ import pytest
 
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.launcher.pod.pod_results import StoredResults
-from paceline.launcher.pod.working_directory import WorkingDirectory
-from paceline.launcher.result_files import State
-from paceline_core.launch import RUN_ID, Role
+from paceline.launch.pod.pod_results import StoredResults
+from paceline.launch.pod.working_directory import WorkingDirectory
+from paceline.launch.result_files import State
+from paceline_core.lifecycle.launch import RUN_ID, Role
 from tests.releases import FIXTURES
 from tests.releases.record_working_directory import FIRST_UID, SECOND_UID
 from tests.support.inprocess import launch

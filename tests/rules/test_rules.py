@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from paceline.telemetry import metrics as trainer
+from paceline.diagnosis.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
 from tests.support.rules_rules import ALERTS, GROUPS, RECORDS, RULES, RUNBOOKS, metrics, promtool, recorded
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from paceline.checkpoint.manifest import Manifest
-from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.checkpoint_folder import Folder
+from paceline.training.checkpoint.manifest import Manifest
+from paceline.training.checkpoint.storage import lookup
+from paceline.training.checkpoint.storage.checkpoint_folder import Folder
 
 
 def of_step(root: Path, step: int) -> Path:

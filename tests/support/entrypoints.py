@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from paceline_core.in_place import RELEASE, Action, Exit, Order, Report
+from paceline_core.lifecycle.in_place import RELEASE, Action, Exit, Order, Report
 from paceline_operator.objects import labels
 
 TERMINATED = 143

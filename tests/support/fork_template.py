@@ -31,12 +31,12 @@ PRELOADED = (
     "numpy.random",
     "rich.table",
     "safetensors.torch",
-    "paceline.launcher.local.run",
-    "paceline.model.merged_weights",
-    "paceline.backends.all_reduce.coordinator",
-    "paceline.backends.parameter_server.service",
+    "paceline.launch.local.run",
+    "paceline.training.model.merged_weights",
+    "paceline.training.backends.all_reduce.coordinator",
+    "paceline.training.backends.parameter_server.service",
     "paceline.cli.checkpoint_command",
-    "paceline.worker.training",
+    "paceline.training.worker.training",
 )
 # The modules and packages that may hold a script's objects.
 TORN_DOWN = re.compile(

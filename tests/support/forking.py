@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from paceline import startup
+from paceline.launch import startup
 from tests.support import fork_layers, simulated_device
 
 PR_SET_CHILD_SUBREAPER = 36

@@ -14,10 +14,10 @@ from types import MappingProxyType
 
 import torch
 
-from paceline.backends.all_reduce.coordinator import Coordinator
-from paceline.backends.parameter_server.service import ParameterService
-from paceline_core import limits
-from paceline_core.launch import Launch, Role
+from paceline.training.backends.all_reduce.coordinator import Coordinator
+from paceline.training.backends.parameter_server.service import ParameterService
+from paceline_core.lifecycle import limits
+from paceline_core.lifecycle.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from tests.support.runs import UPDATES_EACH_STEP
 from tests.support.sessions import new_session

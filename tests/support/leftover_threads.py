@@ -11,7 +11,7 @@ from weakref import WeakSet
 
 import pytest
 
-from paceline.transport import endpoint
+from paceline.base.transport import endpoint
 
 LEFT, HALTED = WeakSet[threading.Thread](), WeakSet[threading.Thread]()
 

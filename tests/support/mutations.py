@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from paceline.transport.frames import BULK, HEADER_BYTES, FrameKind, Header
+from paceline.base.transport.frames import BULK, HEADER_BYTES, FrameKind, Header
 from tests.support.inprocess import ID
 
 TRAINING = bytes.fromhex(ID)

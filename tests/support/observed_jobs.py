@@ -5,9 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paceline.observe.rank_logs import LogName, LogWriter, Record
-from paceline.telemetry.reported_samples import ReportedSamples
-from paceline.telemetry.reported_step import ReportedStep, ReportedWorker
+from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
+from paceline.diagnosis.records.reported_samples import ReportedSamples
+from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
 from paceline_core.diagnosis.samples import Activity, Part
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]

@@ -6,15 +6,15 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
+from paceline.base.manifest.scripts import Script
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.launcher.pod.pod_results import PodResults, StoredResults
-from paceline.launcher.pod.working_directory import WorkingDirectory
-from paceline.launcher.result_files import State
-from paceline.manifest.scripts import Script
-from paceline_core import validation
-from paceline_core.launch import RUN_ID, Launch, Role
-from paceline_core.timeouts import Timeouts
+from paceline.launch.pod.pod_results import PodResults, StoredResults
+from paceline.launch.pod.working_directory import WorkingDirectory
+from paceline.launch.result_files import State
+from paceline_core.lifecycle.launch import RUN_ID, Launch, Role
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import validation
 
 CODE = {"train.py": "", "config.json": "before"}
 NO_RETRY = Timeouts(results_retry=0, results_interval=36_000)  # The test runs the passes.

@@ -1,9 +1,10 @@
-"""The decisions of `paceline_core.state_machine` in their plainest form: immutable, and O(n) for each event."""
+"""The decisions of `paceline_core.updates.state_machine` in their plainest form: immutable, and O(n) for each event."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from paceline_core.events import (
+from paceline_core.knobs import Knobs
+from paceline_core.updates.events import (
     GONE,
     SILENT,
     Action,
@@ -24,7 +25,6 @@ from paceline_core.events import (
     RequestChanges,
     Wanted,
 )
-from paceline_core.knobs import Knobs
 
 
 @dataclass(frozen=True)

@@ -13,17 +13,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from paceline.backends.all_reduce.bucket_policy import BucketPolicy
-from paceline.backends.all_reduce.direct_sum import connect
-from paceline.backends.all_reduce.process_group import RingGroup
-from paceline.backends.all_reduce.ring_links import connect_links
-from paceline.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
-from paceline.backends.all_reduce.stream_ring import StreamRing
-from paceline.model.description import describe, trained_parameters
-from paceline.telemetry.worker.injected_delay import InjectedDelay
-from paceline.telemetry.worker.phase_clock import PhaseClock
-from paceline.telemetry.worker.phase_hooks import Observer
-from paceline.telemetry.worker.wait_time import Waiting
+from paceline.diagnosis.probe.injected_delay import InjectedDelay
+from paceline.diagnosis.probe.phase_clock import PhaseClock
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
+from paceline.training.backends.all_reduce.direct_sum import connect
+from paceline.training.backends.all_reduce.process_group import RingGroup
+from paceline.training.backends.all_reduce.ring_links import connect_links
+from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
+from paceline.training.backends.all_reduce.stream_ring import StreamRing
+from paceline.training.model.description import describe, trained_parameters
 from paceline_core.spec import Gradients
 
 LIMIT_SECONDS = 20.0

@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from paceline.reports.sources import run_folders
-from paceline_core.attribution import PHASES
+from paceline.diagnosis.reports.sources import run_folders
+from paceline_core.diagnosis.attribution import PHASES
 from tests.support.runs import manifest
 
 COLUMNS = ("worker", "step", "version", "time", "loss", "latency", "wall", "staleness", "accepted", "reason", *PHASES)

@@ -1,12 +1,12 @@
 """Build a worker's parameter-server backend without the lifecycle around it."""
 
-from paceline.backends.base import WorkerContext
-from paceline.backends.local_steps.backend import LocalStepsBackend
-from paceline.backends.parameter_server.client.backend import ParameterServerBackend
-from paceline.data.datasets import DataSets
-from paceline.data.loop_inference import LoopTracker
-from paceline.recovery.script_state import ScriptState
-from paceline.telemetry.worker.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.training.backends.base import WorkerContext
+from paceline.training.backends.parameter_server.client.backend import ParameterServerBackend
+from paceline.training.backends.parameter_server.local_steps.backend import LocalStepsBackend
+from paceline.training.data.datasets import DataSets
+from paceline.training.data.loop_inference import LoopTracker
+from paceline.training.recovery.script_state import ScriptState
 
 
 class NobodyElse:

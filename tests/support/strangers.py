@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.telemetry import metrics
-from paceline.telemetry.metrics import Instruments
-from paceline.transport import endpoint
-from paceline.transport.channel import Channel
-from paceline.transport.connections import CONNECTIONS
-from paceline.transport.frames import BULK, FrameKind, Header
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.connections import CONNECTIONS
+from paceline.base.transport.frames import BULK, FrameKind, Header
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.errors import PacelineError
 from tests.support.inprocess import ID
 
@@ -58,7 +58,7 @@ def strangers(tls: bool) -> list[Stranger]:
 
 
 def may_open(stranger: Stranger, channel: str, tls: bool) -> bool:
-    """Return whether `CONNECTIONS` in paceline/transport/connections.py allows this peer the channel."""
+    """Return whether `CONNECTIONS` in paceline/base/transport/connections.py allows this peer the channel."""
     kind = CONNECTIONS.get(channel)
     known = stranger.ordinal < 2 and stranger.training == TRAINING and not stranger.asks_nobody
     own = f"{'worker' if stranger.says == 'worker' else 'ps'}-{stranger.ordinal}"

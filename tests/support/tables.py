@@ -3,8 +3,8 @@
 import torch
 from torch import nn
 
-from paceline.model import embeddings
 from paceline.optim import RowWiseAdagrad
+from paceline.training.model import embeddings
 from tests.support.inprocess import SEEDING
 
 ROWS = 700  # Three stripes, the last of them incomplete.

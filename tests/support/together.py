@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from paceline.backends.parameter_server.client.session import ServerSession
-from paceline.model import merged_weights, weight_files
+from paceline.training.backends.parameter_server.client.session import ServerSession
+from paceline.training.model import merged_weights, weight_files
 from paceline_core.errors import PeerLost
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from tests.support.inprocess import Served, launch
 from tests.support.sessions import new_session
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paceline.control import acceptor
+from paceline.training.control import acceptor
 from tests.support import leftover_threads, s3, simulated_device
 from tests.support.references import made_once
 from tests.support.runs import LONGEST_SECONDS, Outcome, Reference, Run, command, environment, manifest, write

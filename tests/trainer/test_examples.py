@@ -12,8 +12,8 @@ import pytest
 import yaml
 from safetensors.torch import load_file
 
+from paceline_core.manifest.validation import training
 from paceline_core.modes import MODES
-from paceline_core.validation import training
 from tests.support import simulated_device
 from tests.support.runs import command, environment, manifest, write
 

@@ -16,31 +16,31 @@ from typing import Any
 
 import pytest
 
-from paceline._torch.gloo_sockets import SocketQueues
-from paceline.backends.parameter_server.client.shard_connection import ShardConnection
-from paceline.backends.parameter_server.replication.replica_sender import ReplicaConnection, SnapshotSender
-from paceline.backends.parameter_server.server.followers import FollowerConnections
-from paceline.backends.parameter_server.server.ordering import Ordering
-from paceline.backends.parameter_server.server.sequencer import Sequencer
-from paceline.backends.parameter_server.server.shard import Shard
-from paceline.backends.parameter_server.server.worker_connections import WorkerConnection
-from paceline.checkpoint.commit import Completion
-from paceline.checkpoint.part_writer import PartWriter
-from paceline.control.acceptor import Acceptor
-from paceline.control.server_line import ServerLine
-from paceline.launcher.local.planned_kills import PlannedKills
-from paceline.launcher.local.replica import Replica, Start
-from paceline.launcher.local.run_monitor import RunMonitor
-from paceline.launcher.local.run_processes import Interrupts
-from paceline.telemetry import http_pages
-from paceline.telemetry.server.strategy_advice import StrategyAdvice
-from paceline.telemetry.server.worker_statistics import new_workers
-from paceline.telemetry.worker.step_metrics import StepMetrics
-from paceline.worker.preemption import Preemption
-from paceline_core.events import Admit, RequestChanges
+from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
+from paceline.diagnosis.analysis.worker_statistics import new_workers
+from paceline.diagnosis.probe.step_metrics import StepMetrics
+from paceline.diagnosis.telemetry import http_pages
+from paceline.launch.local.planned_kills import PlannedKills
+from paceline.launch.local.replica import Replica, Start
+from paceline.launch.local.run_monitor import RunMonitor
+from paceline.launch.local.run_processes import Interrupts
+from paceline.training._torch.gloo_sockets import SocketQueues
+from paceline.training.backends.parameter_server.client.shard_connection import ShardConnection
+from paceline.training.backends.parameter_server.replication.replica_sender import ReplicaConnection, SnapshotSender
+from paceline.training.backends.parameter_server.server.followers import FollowerConnections
+from paceline.training.backends.parameter_server.server.ordering import Ordering
+from paceline.training.backends.parameter_server.server.sequencer import Sequencer
+from paceline.training.backends.parameter_server.server.shard import Shard
+from paceline.training.backends.parameter_server.server.worker_connections import WorkerConnection
+from paceline.training.checkpoint.commit import Completion
+from paceline.training.checkpoint.part_writer import PartWriter
+from paceline.training.control.acceptor import Acceptor
+from paceline.training.control.server_line import ServerLine
+from paceline.training.worker.preemption import Preemption
 from paceline_core.knobs import Knobs
-from paceline_core.launch import Role
-from paceline_core.timeouts import Timeouts
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.updates.events import Admit, RequestChanges
 from tests.support.inprocess import Served, Trainee, launch
 from tests.support.run_builders import a_status, serving
 from tests.support.runs import eventually
@@ -76,51 +76,60 @@ def execute(self: Ordering, *arguments: Any) -> None:
 ORIGINAL = Ordering.execute
 # thread -> how it is broken, what is expected of a training with two servers
 IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
-    ("backends/parameter_server/service.py", "self._listen"): (
+    ("training/backends/parameter_server/service.py", "self._listen"): (
         lambda p: p.setattr(Ordering, "execute", execute),
         RAISED,
     ),
-    ("backends/parameter_server/server/executor.py", "self._run"): (lambda p: p.setattr(Shard, "step", raises), RAISED),
-    ("control/acceptor.py", "self._accept"): (lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)), LOGGED),
-    ("control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), RAISED),
-    ("checkpoint/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), LOGGED),
-    ("checkpoint/commit.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), LOGGED),
-    ("backends/parameter_server/client/shard_connection.py", "self._run"): (
+    ("training/backends/parameter_server/server/executor.py", "self._run"): (
+        lambda p: p.setattr(Shard, "step", raises),
+        RAISED,
+    ),
+    ("training/control/acceptor.py", "self._accept"): (
+        lambda p: p.setattr(Acceptor, "_admit", once(Acceptor._admit)),
+        LOGGED,
+    ),
+    ("training/control/acceptor.py", "self._serve"): (lambda p: p.setattr(WorkerConnection, "_commit", raises), RAISED),
+    ("training/checkpoint/part_writer.py", "self._run"): (lambda p: p.setattr(PartWriter, "_written", raises), LOGGED),
+    ("training/checkpoint/commit.py", "self._run"): (lambda p: p.setattr(Completion, "_part_written", raises), LOGGED),
+    ("training/backends/parameter_server/client/shard_connection.py", "self._run"): (
         lambda p: p.setattr(ShardConnection, "_send_early", raises),
         RAISED,
     ),
-    ("control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), LOGGED),
-    ("telemetry/http_pages.py", "_serve"): (lambda p: p.setattr(http_pages.Server, "service_actions", raises), LOGGED),
+    ("training/control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), LOGGED),
+    ("diagnosis/telemetry/http_pages.py", "_serve"): (
+        lambda p: p.setattr(http_pages.Server, "service_actions", raises),
+        LOGGED,
+    ),
 }
 TESTED_SEPARATELY = {  # each has a test of its own below
-    ("_torch/gloo_sockets.py", "self._sample"),
-    ("control/server_line.py", "self._listen"),
-    ("backends/parameter_server/server/round_calls.py", "self._call"),
-    ("telemetry/server/strategy_advice.py", "self._estimate"),
-    ("_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
-    ("backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
-    ("launcher/local/run_monitor.py", "self._poll"),
-    ("launcher/local/replica.py", "self._read"),
+    ("training/_torch/gloo_sockets.py", "self._sample"),
+    ("training/control/server_line.py", "self._listen"),
+    ("training/backends/parameter_server/server/round_calls.py", "self._call"),
+    ("diagnosis/analysis/strategy_advice.py", "self._estimate"),
+    ("training/_torch/gloo_work.py", "self._finish"),  # in test_ring_work.py
+    ("training/backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
+    ("launch/local/run_monitor.py", "self._poll"),
+    ("launch/local/replica.py", "self._read"),
     ("client/pod_logs.py", "self._copy"),  # When it ends, the log is opened again.
     ("client/watch.py", "self._read"),  # When it ends, the client polls, as in test_client.py.
-    ("launcher/pod/operator_link.py", "self._serve"),  # in test_restart_in_place.py
-    ("launcher/pod/background_sync.py", "run"),  # in test_working_directory.py
-    ("launcher/pod/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
-    ("launcher/pod/pod_report.py", "self._save_until_exit"),
-    ("launcher/local/background_output.py", "self._forward"),  # in test_output.py
-    ("storage/daemon_threads.py", "answer"),  # in test_object_store.py
-    ("transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
-    ("control/membership.py", "self._await_end"),
-    ("control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
-    ("worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
-    ("telemetry/worker/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next
-    ("telemetry/worker/loader_samples.py", "_answer"),
-    ("observe/rank.py", "self._list_attempts"),  # in observe/test_command.py, as the next
-    ("observe/rank.py", "self._write"),
-    ("worker/script_end.py", "_watch"),  # in test_script_end.py
-    ("backends/parameter_server/replication/replica_sender.py", "self._run"),
-    ("worker/preemption.py", "self._run"),
-    ("worker/preemption.py", "self._poll_until_over"),
+    ("launch/pod/operator_link.py", "self._serve"),  # in test_restart_in_place.py
+    ("launch/pod/background_sync.py", "run"),  # in test_working_directory.py
+    ("launch/pod/pod_output.py", "self._copy"),  # in test_pod_report.py, as the next
+    ("launch/pod/pod_report.py", "self._save_until_exit"),
+    ("launch/local/background_output.py", "self._forward"),  # in test_output.py
+    ("base/storage/daemon_threads.py", "answer"),  # in test_object_store.py
+    ("base/transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
+    ("training/control/membership.py", "self._await_end"),
+    ("training/control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
+    ("training/worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
+    ("diagnosis/probe/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next
+    ("diagnosis/probe/loader_samples.py", "_answer"),
+    ("diagnosis/observe/rank.py", "self._list_attempts"),  # in observe/test_command.py, as the next
+    ("diagnosis/observe/rank.py", "self._write"),
+    ("training/worker/script_end.py", "_watch"),  # in test_script_end.py
+    ("training/backends/parameter_server/replication/replica_sender.py", "self._run"),
+    ("training/worker/preemption.py", "self._run"),
+    ("training/worker/preemption.py", "self._poll_until_over"),
 }
 
 
@@ -302,7 +311,7 @@ def test_advice_runs_in_background_and_logs_errors(
     assert advice.current(workers, someone_waits=True) is None, "it is looked for"
     eventually(lambda: advice.current(workers, someone_waits=True) is not None)
     assert advice.current(workers, someone_waits=False) is None
-    monkeypatch.setattr("paceline_core.advice.compared", raises)
+    monkeypatch.setattr("paceline_core.diagnosis.advice.compared", raises)
     another = StrategyAdvice("Synchronous", Knobs(replaces_alone=True))
     assert another.current(workers, someone_waits=True) is None
     eventually(lambda: "could not estimate whether another strategy would be faster" in caplog.text)

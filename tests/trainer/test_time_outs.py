@@ -12,19 +12,19 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.backends.all_reduce.diagnosis import RingDiagnosis
-from paceline.backends.all_reduce.member import RingMember
-from paceline.backends.parameter_server.server.gradient_norm import NORM, Norms
-from paceline.backends.parameter_server.server.outcomes import waited_for
-from paceline.control.gathering import Call, Gathering
-from paceline.control.key_value_store import KeyValueStore
-from paceline.control.membership import Membership
-from paceline.control.messages import RingAnswer
-from paceline.transport import endpoint
-from paceline.transport.channel import Channel
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.training.backends.all_reduce.diagnosis import RingDiagnosis
+from paceline.training.backends.all_reduce.member import RingMember
+from paceline.training.backends.parameter_server.server.gradient_norm import NORM, Norms
+from paceline.training.backends.parameter_server.server.outcomes import waited_for
+from paceline.training.control.gathering import Call, Gathering
+from paceline.training.control.key_value_store import KeyValueStore
+from paceline.training.control.membership import Membership
+from paceline.training.control.messages import RingAnswer
 from paceline_core.errors import PacelineError
-from paceline_core.launch import Role
-from paceline_core.limits import START, STEP, Limit, words
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.limits import START, STEP, Limit, words
 from tests.support.runs import eventually
 from tests.support.trainer.messages import store_request
 from tests.support.trainer.ring import launch
@@ -32,15 +32,15 @@ from tests.support.trainer.ring import launch
 ROOT = Path(paceline.__file__).parents[2]
 # every other place that writes seconds with a limit's words; why no field moves it
 FIXED = {
-    "trainer/paceline/checkpoint/storage/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
-    "trainer/paceline/checkpoint/storage/folder_probe.py": "70 s for NFS to show the probe file",
-    "trainer/paceline/launcher/pod/pod_processes.py": "5 s for a process that somebody stopped to continue",
-    "trainer/paceline/files/bounded_reading.py": "a pipe that a user gave: 30 s",
-    "trainer/paceline/launcher/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
-    "trainer/paceline/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
+    "trainer/paceline/training/checkpoint/storage/checkpoint_folder.py": "70 s for NFS to show the parts of a checkpoint",
+    "trainer/paceline/training/checkpoint/storage/folder_probe.py": "70 s for NFS to show the probe file",
+    "trainer/paceline/launch/pod/pod_processes.py": "5 s for a process that somebody stopped to continue",
+    "trainer/paceline/base/files/bounded_reading.py": "a pipe that a user gave: 30 s",
+    "trainer/paceline/launch/local/run_monitor.py": "names spec.runPolicy.activeDeadlineSeconds; servers end within 60 s",
+    "trainer/paceline/training/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
     "trainer/paceline/cli/observe_command.py": "20 s for the summary of a job that has already ended",
     "trainer/paceline/client/kubectl.py": "20 s for an answer of kubectl",
-    "trainer/paceline_core/limits.py": "the words themselves",
+    "trainer/paceline_core/lifecycle/limits.py": "the words themselves",
     "operator/paceline_operator/decisions/completion.py": "servers save within an hour",
     "operator/paceline_operator/decisions/in_place.py": "30 s for a kubelet to deliver an order",
 }

@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
-    from paceline.data.data_parallel import DataParallel
-    from paceline.telemetry.worker.step_metrics import LastStep
-    from paceline.worker.training import Training
-    from paceline_core.launch import Launch
+    from paceline.diagnosis.probe.step_metrics import LastStep
+    from paceline.training.data.data_parallel import DataParallel
+    from paceline.training.worker.training import Training
+    from paceline_core.lifecycle.launch import Launch
 
     Model = TypeVar("Model", bound=torch.nn.Module)
     Optimizer = TypeVar("Optimizer", bound=torch.optim.Optimizer)
@@ -126,8 +126,8 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
         if training.trainer and (ranks := training.trainer.data_ranks):
             _data_parallel().set(ranks.index(rank()), len(ranks))
     elif hasattr(model, "named_modules"):
-        from paceline.model import embeddings
-        from paceline.worker import other_launchers
+        from paceline.training.model import embeddings
+        from paceline.training.worker import other_launchers
 
         other_launchers.warn_once()
         embeddings.materialize(model, optimizer)
@@ -239,7 +239,7 @@ def steps(batches: Any, total: int) -> Iterable[tuple[int, Any]]:
     training = _training()
     if training is not None:
         return training.steps(batches, total)
-    from paceline.data.step_loop import StandaloneSteps
+    from paceline.training.data.step_loop import StandaloneSteps
 
     return StandaloneSteps(batches, total)
 
@@ -268,7 +268,7 @@ def run_id() -> str:
     Example:
         writer = SummaryWriter(f"logs/{paceline.run_id()}")
     """
-    from paceline_core.launch import RUN_ID
+    from paceline_core.lifecycle.launch import RUN_ID
 
     return os.environ.get(RUN_ID) or _fallback_run_id()
 
@@ -358,7 +358,7 @@ def all_gather(value: Any) -> list[Any]:
     Example:
         samples = sum(paceline.all_gather(len(predictions)))
     """
-    from paceline.control.collectives.all_gather import all_gather
+    from paceline.training.control.collectives.all_gather import all_gather
 
     training = _training()
     return all_gather(value, training.store_client if training else None)
@@ -383,7 +383,7 @@ def mean(value: Any) -> Any:
     Example:
         accuracy = paceline.mean(correct / total)
     """
-    from paceline.control.collectives.all_gather import mean
+    from paceline.training.control.collectives.all_gather import mean
 
     training = _training()
     return mean(value, training.store_client if training else None)
@@ -419,7 +419,7 @@ def init_table(table: "torch.nn.Embedding | torch.nn.EmbeddingBag", std: float) 
         items = nn.Embedding(100_000_000, 64, sparse=True, device="meta")
         paceline.init_table(items, std=0.01)
     """
-    from paceline.model import embeddings
+    from paceline.training.model import embeddings
 
     embeddings.set_std(table, std)
 
@@ -513,7 +513,7 @@ def report(**values: Any) -> None:
 
 @cache
 def _data_parallel() -> "DataParallel":
-    from paceline.data.data_parallel import DataParallel
+    from paceline.training.data.data_parallel import DataParallel
 
     return DataParallel(rank(), world_size())
 
@@ -523,7 +523,7 @@ def _fallback_run_id() -> str:
     launch = _launch()
     if launch is None:
         return os.urandom(16).hex()
-    from paceline.terminal import script_warnings
+    from paceline.base.terminal import script_warnings
 
     script_warnings.warn("the operator sets no run ID, so paceline.run_id() changes in a restart; upgrade the operator")
     return launch.training_id
@@ -532,7 +532,7 @@ def _fallback_run_id() -> str:
 @cache
 def _launch() -> "Launch | None":
     """Return the launch settings if this process is a worker or was started by one."""
-    from paceline_core.launch import Launch, Role  # Imported late, so that `entrypoint` starts quickly.
+    from paceline_core.lifecycle.launch import Launch, Role  # Imported late, so that `entrypoint` starts quickly.
 
     launch = Launch.from_environment(os.environ)
     return launch if launch is not None and launch.role is Role.WORKER else None
@@ -543,6 +543,6 @@ def _training() -> "Training | None":
     launch = _launch()
     if launch is None:
         return None
-    from paceline.worker.training import Training
+    from paceline.training.worker.training import Training
 
     return Training(launch)

@@ -14,7 +14,7 @@ def main() -> int:
     """Install early signal handlers, then pass the command line to `supervisor.main`."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, end)
-    from paceline.launcher.pod import supervisor
+    from paceline.launch.pod import supervisor
 
     return supervisor.main(sys.argv[1:])
 

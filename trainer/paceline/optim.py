@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import ParamsT
 
-from paceline.model.row_updates import ROW_OPTIMIZERS, ROW_WISE, wide
+from paceline.training.model.row_updates import ROW_OPTIMIZERS, ROW_WISE, wide
 
 __all__ = ["RowWiseAdagrad"]
 

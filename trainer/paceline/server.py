@@ -9,14 +9,14 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
-from paceline.control import status
-from paceline.model import heap
-from paceline.telemetry import failure
+from paceline.diagnosis.probe import failure
+from paceline.training.control import status
+from paceline.training.model import heap
 from paceline_core.errors import LaunchError, PacelineError
-from paceline_core.launch import Launch, Role
+from paceline_core.lifecycle.launch import Launch, Role
 
 if TYPE_CHECKING:
-    from paceline.control.server_shell import ServerShell
+    from paceline.training.control.server_shell import ServerShell
 
 SIGTERM_EXIT_CODE = 128 + signal.SIGTERM  # The exit code that a shell reports for a process killed by SIGTERM.
 SWITCH_SECONDS_PER_WORKER = 0.0005
@@ -87,15 +87,15 @@ def _calm_waiting_threads(workers: int) -> None:
 
 def _service(launch: Launch) -> "ServerShell":
     if launch.role is Role.COORDINATOR:
-        from paceline.backends.all_reduce.coordinator import Coordinator
+        from paceline.training.backends.all_reduce.coordinator import Coordinator
 
         return Coordinator(launch)
     heap.map_large_blocks()
-    gc.disable()  # Imports create no garbage; see startup/sitecustomize.py.
+    gc.disable()  # Imports create no garbage; see launch/startup/sitecustomize.py.
     import torch
 
-    from paceline.backends.parameter_server.service import ParameterService
-    from paceline.startup import paceline_deferred_compiler
+    from paceline.launch.startup import paceline_deferred_compiler
+    from paceline.training.backends.parameter_server.service import ParameterService
 
     gc.freeze()
     gc.enable()

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, create_model, model_validator
 
-from paceline_core.checkpoint_policy import Checkpoint
-from paceline_core.gang import Gang
 from paceline_core.knobs import Encoding, Knobs
-from paceline_core.pod_template import (
+from paceline_core.manifest.checkpoint_policy import Checkpoint
+from paceline_core.manifest.gang import Gang
+from paceline_core.manifest.pod_template import (
     SERVER_CONTAINER,
     TRAINER_CONTAINER,
     Container,
@@ -20,9 +20,9 @@ from paceline_core.pod_template import (
     training_part,
     trains,
 )
+from paceline_core.manifest.results_policy import Results
+from paceline_core.manifest.run_policy import RunPolicy
 from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Open, Strict
-from paceline_core.results_policy import Results
-from paceline_core.run_policy import RunPolicy
 from paceline_core.strategies import DEFAULT, STRATEGIES
 
 API_VERSION = "paceline.dev/v1alpha1"

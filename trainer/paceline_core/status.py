@@ -13,13 +13,14 @@ from typing import Annotated, Any, ClassVar, Self
 import msgspec
 from msgspec import Meta, Struct, field
 
-from paceline_core import modes, shortfalls
-from paceline_core.advice import Advice
+from paceline_core import modes
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
+from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import Finding
+from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
-from paceline_core.memory import MemoryStatus
+from paceline_core.reporting import shortfalls
 
 BOUNDED = Meta(max_length=MAX_NAMES)
 Findings = Annotated[tuple[Finding, ...], Meta(max_length=50)]  # The most costly first.

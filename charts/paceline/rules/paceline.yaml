@@ -79,7 +79,7 @@ groups:
 
       # The stall limit is ten times the median step time of the last hour, so neither this stall nor an earlier one
       # affects it. The minimum is 5 minutes, which also applies to a training without data. The trainer uses the same
-      # limit (paceline_core/stalls.py).
+      # limit (paceline_core/failures/stalls.py).
       - record: training:paceline_stall_limit_seconds:median1h
         expr: |
           clamp_min(

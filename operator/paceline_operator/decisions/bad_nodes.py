@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline_core.launch import Role
-from paceline_core.restart_policy import QUARANTINED
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.restart_policy import QUARANTINED
 from paceline_operator.decisions import node_records, pod_failures
 from paceline_operator.decisions.decision import Observed, pods_of
 from paceline_operator.decisions.node_records import AVOIDED_STRIKES, NodeRecord

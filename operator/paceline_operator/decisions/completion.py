@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from paceline_core.run_policy import CleanPodPolicy
+from paceline_core.manifest.run_policy import CleanPodPolicy
 from paceline_operator.decisions import failure_policy, in_place, training_answer
 from paceline_operator.decisions.decision import REQUEUE_SECONDS, Decision, Observed, clear, finish, soonest
 from paceline_operator.decisions.observe import Pod

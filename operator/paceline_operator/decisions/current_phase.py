@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline_core.launch import Role
-from paceline_core.restart_policy import CHECKPOINT_SKIPPED
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.restart_policy import CHECKPOINT_SKIPPED
 from paceline_operator.decisions import completion, resumption, slow_starts
 from paceline_operator.decisions.decision import COORDINATOR, Decision, Observed, pods_of
 from paceline_operator.decisions.observe import Trouble

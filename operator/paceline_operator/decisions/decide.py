@@ -11,8 +11,8 @@ has computed from it.
 
 from dataclasses import replace
 
-from paceline_core.launch import Role
-from paceline_core.limits import Limit, words
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.limits import Limit, words
 from paceline_operator.decisions import bad_nodes, in_place, slow_starts
 from paceline_operator.decisions.completion import clean_up, complete, workers_are_done
 from paceline_operator.decisions.decision import (

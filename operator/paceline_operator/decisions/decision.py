@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from paceline_core import restart_policy
+from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
-from paceline_core.launch import Role
-from paceline_core.memory import MemoryStatus
-from paceline_core.results_policy import Outcome
+from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle.launch import Role
+from paceline_core.manifest.results_policy import Outcome
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.observe import Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState

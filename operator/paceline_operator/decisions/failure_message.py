@@ -1,10 +1,10 @@
 """Explain the pod that failed first with the training's last report. Pure."""
 
 from paceline_core.bounds import MAX_COUNT
+from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import TEXT_LENGTH, End
-from paceline_core.memory import MemoryStatus
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.pod_failures import FailureCause

@@ -1,16 +1,16 @@
 """The failure policy: which failure is recorded, and whether it restarts or ends the training. Pure.
 
-The rules shared with `paceline run` are in paceline_core/restart_policy.py.
+The rules shared with `paceline run` are in paceline_core/lifecycle/restart_policy.py.
 A victim is a pod that failed only because another one did.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline_core import restart_policy
-from paceline_core.launch import Role
-from paceline_core.run_policy import CleanPodPolicy
-from paceline_core.timeouts import Timeouts
+from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest.run_policy import CleanPodPolicy
 from paceline_operator.decisions import bad_nodes, failure_message, in_place, pod_failures, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, failed_on_its_own, finish, pods_of
 from paceline_operator.decisions.observe import Pod

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from paceline_core.goodput import Loss
+from paceline_core.diagnosis.goodput import Loss
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.persisted_state import exact
 

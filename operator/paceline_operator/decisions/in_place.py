@@ -14,12 +14,12 @@ A pod that drops out at any stage is deleted and created again.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from paceline_core.in_place import Action, Report
-from paceline_core.launch import Role
-from paceline_core.restart_policy import QUARANTINED
-from paceline_core.run_policy import RestartStrategy
+from paceline_core.lifecycle.in_place import Action, Report
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.restart_policy import QUARANTINED
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest.run_policy import RestartStrategy
 from paceline_core.spec import TrainingSpec
-from paceline_core.timeouts import Timeouts
 from paceline_operator.decisions import bad_nodes, pod_failures, termination_message
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import End, Pod

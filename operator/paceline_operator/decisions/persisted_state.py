@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
-from paceline_core.number_ranges import numbers, ranges
+from paceline_core.reporting.number_ranges import numbers, ranges
 from paceline_core.spec import MAX_WORKERS
 from paceline_operator.decisions import node_records
 from paceline_operator.decisions.node_records import NodeRecord

@@ -4,9 +4,9 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paceline_core import restart_policy
-from paceline_core.launch import Role
-from paceline_core.restart_policy import (
+from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.restart_policy import (
     ABORTED,
     BATCH_NEEDED,
     CHECKPOINT_SKIPPED,

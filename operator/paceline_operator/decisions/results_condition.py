@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from paceline_core.restart_policy import RESULTS_NOT_SAVED
-from paceline_core.results_policy import CONDITION, HELD_BYTES, Outcome
-from paceline_core.timeouts import Timeouts
+from paceline_core.lifecycle.restart_policy import RESULTS_NOT_SAVED
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest.results_policy import CONDITION, HELD_BYTES, Outcome
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.persisted_state import PersistedState

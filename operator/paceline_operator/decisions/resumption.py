@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from paceline_core import restart_policy
-from paceline_core.checkpoint_policy import Resume
-from paceline_core.launch import Role
+from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle.launch import Role
+from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.spec import TrainingSpec
 from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions import pod_failures, training_answer

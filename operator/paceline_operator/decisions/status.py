@@ -5,8 +5,11 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from paceline_core import memory, metric_series, restart_policy, results_policy
+from paceline_core.diagnosis import memory
 from paceline_core.diagnosis.findings import Cause
+from paceline_core.lifecycle import restart_policy
+from paceline_core.manifest import results_policy
+from paceline_core.reporting import metric_series
 from paceline_core.status import BriefFinding, Verdict
 from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, results_condition, resumption
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started

@@ -11,14 +11,15 @@ from dataclasses import dataclass, field, replace
 
 from msgspec import structs
 
-from paceline_core import finiteness, modes, shortfalls
-from paceline_core.advice import Advice
+from paceline_core import modes
 from paceline_core.bounds import MAX_COUNT
+from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location, names
+from paceline_core.diagnosis.goodput import Loss
+from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
-from paceline_core.goodput import Loss
-from paceline_core.memory import MemoryStatus
-from paceline_core.number_ranges import numbers
+from paceline_core.reporting import finiteness, shortfalls
+from paceline_core.reporting.number_ranges import numbers
 from paceline_core.status import (
     BriefFinding,
     CheckpointStatus,

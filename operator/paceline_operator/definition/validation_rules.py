@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from paceline_core import modes
-from paceline_core.checkpoint_policy import MISSING_SCHEDULE
-from paceline_core.gang import UNUSED_QUEUE, WITH_QUEUES
 from paceline_core.knobs import Encoding
+from paceline_core.manifest.checkpoint_policy import MISSING_SCHEDULE
+from paceline_core.manifest.gang import UNUSED_QUEUE, WITH_QUEUES
 from paceline_core.spec import (
     LOCAL_STEPS_SEND_NO_GRADIENTS,
     MEMBERS,

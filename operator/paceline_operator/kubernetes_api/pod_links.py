@@ -1,6 +1,6 @@
 """Keep a connection to each running pod's entrypoint, which reports on it when its processes end or restart.
 
-An idle link costs nothing, and no pod is polled. `paceline_core/in_place.py` describes the contract.
+An idle link costs nothing, and no pod is polled. `paceline_core/lifecycle/in_place.py` describes the contract.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from paceline_core.in_place import RELEASE, Report
+from paceline_core.lifecycle.in_place import RELEASE, Report
 from paceline_operator import clock
 from paceline_operator.decisions.in_place import Received
 from paceline_operator.decisions.observe import Pod

@@ -8,7 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_credentials import AUTHORITY, CERTIFICATE, FILES
 from paceline_credentials.rotation import Change

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 
 GROUP = "paceline.dev"
 VERSION = "v1alpha1"

@@ -6,10 +6,10 @@ from enum import Enum, auto
 from pathlib import PurePosixPath
 from typing import Any
 
-from paceline_core import server_pod
-from paceline_core.checkpoint_policy import is_in_object_store
-from paceline_core.launch import Role
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.lifecycle.launch import Role
+from paceline_core.manifest import server_pod
+from paceline_core.manifest.checkpoint_policy import is_in_object_store
+from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_core.spec import TrainingSpec
 from paceline_operator.objects import inherited_metadata
 

@@ -7,12 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline_core import command_variables, devices, metric_series, results_policy, validation
-from paceline_core import in_place as contract
-from paceline_core.in_place import Action, Order
-from paceline_core.launch import NEWEST, PREFIX, Launch, Role
-from paceline_core.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
-from paceline_core.run_policy import RestartStrategy
+from paceline_core.lifecycle import command_variables, devices
+from paceline_core.lifecycle import in_place as contract
+from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.launch import NEWEST, PREFIX, Launch, Role
+from paceline_core.manifest import results_policy, validation
+from paceline_core.manifest.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.manifest.run_policy import RestartStrategy
+from paceline_core.reporting import metric_series
 from paceline_core.spec import Level, TrainingSpec, Transport
 from paceline_operator.decisions.decision import servers_of
 from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity

@@ -14,8 +14,8 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
 from paceline_core import modes
-from paceline_core.goodput import Loss
-from paceline_core.metric_series import Metric, MetricKind
+from paceline_core.diagnosis.goodput import Loss
+from paceline_core.reporting.metric_series import Metric, MetricKind
 from paceline_operator.decisions.goodput import Ledger
 from paceline_operator.decisions.observe import ENDED
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paceline_core import results_policy
+from paceline_core.manifest import results_policy
 from paceline_operator.decisions import checkpoint_condition, gpu_condition, status
 from paceline_operator.decisions.current_phase import STALLED
 

@@ -11,8 +11,8 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
-from paceline_core.goodput import Loss
-from paceline_core.metric_series import Metric, MetricKind
+from paceline_core.diagnosis.goodput import Loss
+from paceline_core.reporting.metric_series import Metric, MetricKind
 from paceline_operator import clock
 from paceline_operator.decisions import goodput
 from paceline_operator.decisions.goodput import Ledger

@@ -5,7 +5,7 @@ The full pod has a hundred times as many Python objects, which would make garbag
 
 from typing import Any
 
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.observe import ENDED, Object
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 if not IS_PLAIN:
     import paceline
-    from paceline.checkpoint import frozen_files
+    from paceline.training.checkpoint import frozen_files
 
     frozen_files.COPIED_BYTES = 0  # Frozen weights are then streamed from the GPU, as large ones are.
 

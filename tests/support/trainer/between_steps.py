@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/parameter_server/test_between_steps.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/parameter_server/test_between_steps.py and the tests that build on it."""
 
 import copy
 import threading

@@ -1,9 +1,9 @@
-"""Helpers for trainer/checkpoint/test_checkpoint_files.py and the tests that build on it."""
+"""Helpers for trainer/training/checkpoint/test_checkpoint_files.py and the tests that build on it."""
 
-from paceline.checkpoint.manifest import Manifest
-from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.location import CheckpointLocation
-from paceline.files.content import Content
+from paceline.base.files.content import Content
+from paceline.training.checkpoint.manifest import Manifest
+from paceline.training.checkpoint.storage import lookup
+from paceline.training.checkpoint.storage.location import CheckpointLocation
 
 
 def saved(root: CheckpointLocation, step: int, content: bytes = b"weights") -> CheckpointLocation:

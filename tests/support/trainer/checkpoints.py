@@ -1,4 +1,4 @@
-"""Helpers for trainer/checkpoint/test_checkpoints.py and the tests that build on it."""
+"""Helpers for trainer/training/checkpoint/test_checkpoints.py and the tests that build on it."""
 
 import os
 import random
@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from paceline.checkpoint.manifest import Manifest
+from paceline.training.checkpoint.manifest import Manifest
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run, command, environment, eventually, manifest, write
 from tests.support.seeds import chosen_seed

@@ -1,4 +1,4 @@
-"""Helpers for trainer/launcher/test_failures.py and the tests that build on it."""
+"""Helpers for trainer/launch/test_failures.py and the tests that build on it."""
 
 SCRIPT = """
 import torch, paceline

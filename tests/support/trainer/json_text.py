@@ -1,4 +1,4 @@
-"""Helpers for trainer/telemetry/test_json_text.py and the tests that build on it."""
+"""Helpers for trainer/base/test_json_text.py and the tests that build on it."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/local_steps/test_local_steps.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/parameter_server/local_steps/test_local_steps.py and the tests that build on it."""
 
 from typing import Any
 

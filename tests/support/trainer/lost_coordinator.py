@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/all_reduce/repair/test_lost_coordinator.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/all_reduce/repair/test_lost_coordinator.py and the tests that build on it."""
 
 from tests.support.runs import Outcome
 

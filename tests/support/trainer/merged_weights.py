@@ -1,14 +1,14 @@
-"""Helpers for trainer/model/test_merged_weights.py and the tests that build on it."""
+"""Helpers for trainer/training/model/test_merged_weights.py and the tests that build on it."""
 
 import json
 from pathlib import Path
 
 import torch
 
-from paceline.checkpoint import weights
-from paceline.model import weight_files
-from paceline.model.description import describe
-from paceline.model.signature import Signature
+from paceline.training.checkpoint import weights
+from paceline.training.model import weight_files
+from paceline.training.model.description import describe
+from paceline.training.model.signature import Signature
 
 
 def written(folder: Path, model: torch.nn.Module, shards: int) -> Signature:

@@ -1,9 +1,9 @@
 """Builders of control messages, and calls that take and return their JSON form."""
 
-from paceline.control.plane import ControlPlane
-from paceline.control.store_requests import parse_request
-from paceline.telemetry import metrics
-from paceline.telemetry.reported_step import ReportedStep
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.telemetry import metrics
+from paceline.training.control.plane import ControlPlane
+from paceline.training.control.store_requests import parse_request
 from paceline_core.spec import Level
 
 STEP = {

@@ -1,11 +1,11 @@
-"""Helpers for trainer/recovery/test_min_replicas.py and the tests that build on it."""
+"""Helpers for trainer/training/recovery/test_min_replicas.py and the tests that build on it."""
 
 import math
 from pathlib import Path
 from typing import Any
 
-from paceline.backends.parameter_server.server.sequencer import read_arrivals
-from paceline_core.replay import Entry
+from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
+from paceline_core.updates.replay import Entry
 from tests.support.runs import eventually, manifest
 
 WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch

@@ -1,4 +1,4 @@
-"""Helpers for trainer/checkpoint/test_object_store.py and the tests that build on it."""
+"""Helpers for trainer/training/checkpoint/test_object_store.py and the tests that build on it."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Helpers for trainer/worker/test_preemption.py and the tests that build on it."""
+"""Helpers for trainer/training/worker/test_preemption.py and the tests that build on it."""
 
 import os
 import re

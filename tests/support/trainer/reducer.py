@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/all_reduce/test_reducer.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/all_reduce/test_reducer.py and the tests that build on it."""
 
 import torch
 

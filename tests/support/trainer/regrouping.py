@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/all_reduce/repair/test_regrouping.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/all_reduce/repair/test_regrouping.py and the tests that build on it."""
 
 
 class Peer:

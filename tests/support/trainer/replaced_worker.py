@@ -1,4 +1,4 @@
-"""Helpers for trainer/recovery/test_replaced_worker.py and the tests that build on it."""
+"""Helpers for trainer/training/recovery/test_replaced_worker.py and the tests that build on it."""
 
 from typing import Any
 

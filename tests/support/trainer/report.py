@@ -3,7 +3,7 @@
 from html.parser import HTMLParser
 from pathlib import Path
 
-from paceline.reports.sources import run_folders
+from paceline.diagnosis.reports.sources import run_folders
 from tests.support.run_builders import a_result, a_run, a_status
 
 

@@ -1,4 +1,4 @@
-"""Helpers for trainer/launcher/test_restarts.py and the tests that build on it."""
+"""Helpers for trainer/launch/test_restarts.py and the tests that build on it."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ from tests.support.runs import (
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT
 
 KEPT = """
-from paceline.control.client import ControlClient
+from paceline.training.control.client import ControlClient
 publishers = set()
 def publish_snapshot(client, *arguments, original=ControlClient.publish_snapshot, **keywords):
     publishers.add(client)

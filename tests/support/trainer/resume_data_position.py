@@ -1,4 +1,4 @@
-"""Helpers for trainer/recovery/test_resume_data_position.py and the tests that build on it."""
+"""Helpers for trainer/training/recovery/test_resume_data_position.py and the tests that build on it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from paceline.data.loop_inference import LoopTracker
-from paceline.recovery.declared_loops import DeclaredLoops
-from paceline.recovery.host import ResumeHost
-from paceline.recovery.resume import Resume
-from paceline.recovery.script_state import ScriptState
+from paceline.training.data.loop_inference import LoopTracker
+from paceline.training.recovery.declared_loops import DeclaredLoops
+from paceline.training.recovery.host import ResumeHost
+from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.script_state import ScriptState
 from tests.support.trainer.sampling import Nothing, Worker, numbers
 
 WORLD_SIZE = 2

@@ -1,6 +1,6 @@
-"""Helpers for trainer/backends/all_reduce/test_ring.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/all_reduce/test_ring.py and the tests that build on it."""
 
-from paceline_core.launch import Launch, Role
+from paceline_core.lifecycle.launch import Launch, Role
 from paceline_core.spec import TrainingSpec
 from tests.support.inprocess import ID
 

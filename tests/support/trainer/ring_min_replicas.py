@@ -1,4 +1,4 @@
-"""Helpers for trainer/backends/all_reduce/repair/test_ring_min_replicas.py and the tests that build on it."""
+"""Helpers for trainer/training/backends/all_reduce/repair/test_ring_min_replicas.py and the tests that build on it."""
 
 from collections import defaultdict
 from collections.abc import Sequence

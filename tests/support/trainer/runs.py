@@ -1,10 +1,10 @@
-"""Helpers for trainer/launcher/test_runs.py and the tests that build on it."""
+"""Helpers for trainer/launch/test_runs.py and the tests that build on it."""
 
 import subprocess
 import time
 from pathlib import Path
 
-from paceline.launcher.local.watchdog import members
+from paceline.launch.local.watchdog import members
 from tests.support.runs import command, environment, manifest, write
 
 SCRIPT = """

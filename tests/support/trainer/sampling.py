@@ -1,4 +1,4 @@
-"""Helpers for trainer/data/test_sampling.py and the tests that build on it."""
+"""Helpers for trainer/training/data/test_sampling.py and the tests that build on it."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -11,11 +11,11 @@ from torch.utils.data import (
     TensorDataset,
 )
 
-from paceline.data.datasets import DataSet, DataSets
-from paceline.data.loader_kinds import batch_source
-from paceline.data.policy import DataPolicy
-from paceline.data.sharded_loader import ShardedLoader
-from paceline.telemetry.worker.step_metrics import LastStep
+from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.training.data.datasets import DataSet, DataSets
+from paceline.training.data.loader_kinds import batch_source
+from paceline.training.data.policy import DataPolicy
+from paceline.training.data.sharded_loader import ShardedLoader
 
 SAVES = DataPolicy(saves_checkpoints=True)
 

@@ -1,4 +1,4 @@
-"""Helpers for trainer/checkpoint/test_saving.py and the tests that build on it."""
+"""Helpers for trainer/training/checkpoint/test_saving.py and the tests that build on it."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.checkpoint.commit import Completion
-from paceline.checkpoint.manifest import Manifest
+from paceline.training.checkpoint.commit import Completion
+from paceline.training.checkpoint.manifest import Manifest
 from tests.support.runs import eventually
 from tests.support.together import Worker, saved, together
 from tests.support.trainer.between_steps import seeded

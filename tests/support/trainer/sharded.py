@@ -5,7 +5,7 @@ import os, signal, time
 from pathlib import Path
 import paceline
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from paceline.checkpoint.storage import lookup
+from paceline.training.checkpoint.storage import lookup
 
 def is_first_time():
     return paceline.rank() == paceline.world_size() - 1 and not Path("happened").exists()

@@ -1,4 +1,4 @@
-"""Helpers for trainer/transport/test_wire.py and the tests that build on it."""
+"""Helpers for trainer/base/transport/test_wire.py and the tests that build on it."""
 
 from tests.support.inprocess import Served
 from tests.support.strangers import counted

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from paceline import cli
-from paceline.reports.manifest_differences import differences
+from paceline.diagnosis.reports.manifest_differences import differences
 from tests.support.run_builders import a_result, a_row, a_run, a_status, a_worker, write_steps
 from tests.support.trainer.report import Reader, a_run_without_steps
 

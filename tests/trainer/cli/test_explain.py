@@ -8,9 +8,9 @@ import pytest
 
 from paceline import cli
 from paceline.cli.explain_command import measured
-from paceline.reports.sources.run_folders import Run as RunFolder
-from paceline_core.simulation import throughput
+from paceline.diagnosis.reports.sources.run_folders import Run as RunFolder
 from paceline_core.spec import ParameterServer
+from paceline_core.updates.simulation import throughput
 from tests.support.runs import Run
 
 WORKERS, STEPS = 4, 120  # long ones: what else a busy machine does to a step is then a small part of it

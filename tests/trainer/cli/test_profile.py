@@ -17,13 +17,13 @@ import yaml
 from paceline import cli
 from paceline.cli import profile_command
 from paceline.client import kubectl
-from paceline.reports.sources import local_process
-from paceline.telemetry import metrics
-from paceline.telemetry.http_pages import serve
-from paceline.worker import step_profiler
-from paceline.worker.step_profiler import StepProfiler
-from paceline_core import profiling
+from paceline.diagnosis.reports.sources import local_process
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.http_pages import serve
+from paceline.training.worker import step_profiler
+from paceline.training.worker.step_profiler import StepProfiler
 from paceline_core.modes import MODES
+from paceline_core.reporting import profiling
 from paceline_core.spec import Level
 from tests.support.run_builders import a_status, serving
 from tests.support.runs import LONGEST_SECONDS, command, environment, eventually, manifest, write

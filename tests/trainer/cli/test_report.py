@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from paceline import cli
-from paceline.reports import steps_csv
-from paceline.reports.sources import run_folders
+from paceline.diagnosis.reports import steps_csv
+from paceline.diagnosis.reports.sources import run_folders
 from tests.observability import browser
 from tests.support.run_builders import VERDICT, a_result, a_row, a_run, a_status, a_worker, straggling, write_steps
 from tests.support.trainer.report import Reader, a_run_without_steps

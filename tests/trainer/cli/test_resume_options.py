@@ -18,7 +18,7 @@ def start(tmp_path, monkeypatch):
     for name in ("train.py", "other.py"):
         Path(name).touch()
     requests = []
-    launcher = importlib.import_module("paceline.launcher.local.run")
+    launcher = importlib.import_module("paceline.launch.local.run")
     monkeypatch.setattr(launcher, "_run", lambda request, *_: requests.append(request))
     return lambda line: None if cli.main(["run", *line.split()]) else requests[-1]
 

@@ -11,7 +11,7 @@ import pytest
 from paceline import cli
 from paceline.cli import trace_command
 from paceline.cli.trace_events import TraceAnswer, timeline
-from paceline.reports.sources.training_source import Process
+from paceline.diagnosis.reports.sources.training_source import Process
 from paceline_core.errors import SpecError
 from paceline_core.modes import MODES
 from tests.support.run_builders import a_run, a_status, a_trace, events, serving

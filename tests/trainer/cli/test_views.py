@@ -16,15 +16,15 @@ import pytest
 from rich.console import Console, RenderableType
 
 from paceline import cli
+from paceline.base.terminal.standard_console import PLAIN_WIDTH, standard_console
+from paceline.base.terminal.text import own_command
 from paceline.cli import top
 from paceline.client import selection
 from paceline.client.kubectl import Kubectl
-from paceline.launcher.local.display import summary
-from paceline.reports import formatting, status_answer, worker_table
-from paceline.reports.sources import local_process
-from paceline.reports.sources.training_source import Snapshot
-from paceline.terminal.standard_console import PLAIN_WIDTH, standard_console
-from paceline.terminal.text import own_command
+from paceline.diagnosis.reports import formatting, status_answer, worker_table
+from paceline.diagnosis.reports.sources import local_process
+from paceline.diagnosis.reports.sources.training_source import Snapshot
+from paceline.launch.local.display import summary
 from paceline_core.errors import SpecError
 from paceline_core.status import Verdict
 from tests.support.run_builders import VERDICT, a_result, a_run, a_status, a_worker, serving, straggling

@@ -16,14 +16,14 @@ from paceline.client.results import Stored, Target
 from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import WaitingPod
-from paceline.launcher.pod import pod_results
-from paceline.launcher.pod.held_files import WAITING
-from paceline.launcher.result_files import State
-from paceline.model import sharded_weights, weight_files
-from paceline_core import results_policy
+from paceline.launch.pod import pod_results
+from paceline.launch.pod.held_files import WAITING
+from paceline.launch.result_files import State
+from paceline.training.model import sharded_weights, weight_files
 from paceline_core.errors import SpecError
-from paceline_core.results_policy import Outcome
-from paceline_core.timeouts import Timeouts
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import results_policy
+from paceline_core.manifest.results_policy import Outcome
 from tests.support.pod_results import Pod, Pods, contents, write
 from tests.support.runs import eventually
 

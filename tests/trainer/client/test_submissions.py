@@ -15,8 +15,9 @@ from paceline import cli
 from paceline.client import Script, code_delivery, pod_settings
 from paceline.client.code_delivery import Archive
 from paceline.client.code_files import CodeFiles
-from paceline_core import modes, validation
-from paceline_core.pod_template import expanded
+from paceline_core import modes
+from paceline_core.manifest import validation
+from paceline_core.manifest.pod_template import expanded
 from paceline_operator.objects import pods
 from tests.support.runs import manifest
 

@@ -5,8 +5,8 @@ from torch import nn
 from torch.nn.utils import prune
 
 from paceline.integrations.model_changes import ModelChanges
-from paceline.model import state_values
-from paceline.model.description import describe
+from paceline.training.model import state_values
+from paceline.training.model.description import describe
 
 
 def build():

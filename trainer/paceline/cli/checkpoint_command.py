@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 
-from paceline.checkpoint.manifest import FILE, CheckpointTooNew, Manifest
-from paceline.checkpoint.storage import lookup
-from paceline.checkpoint.storage.checkpoint_folder import FOLDER, Folder
-from paceline.checkpoint.storage.location import CheckpointLocation
+from paceline.training.checkpoint.manifest import FILE, CheckpointTooNew, Manifest
+from paceline.training.checkpoint.storage import lookup
+from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
+from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 
 COMPUTED = (
@@ -106,9 +106,9 @@ def show(location: CheckpointLocation) -> int:
 
 def export(location: CheckpointLocation, to: Path) -> int:
     """Write a checkpoint's first model to a safetensors file, and any others beside it. Raises SpecError."""
-    from paceline.checkpoint import weights
-    from paceline.checkpoint.restore import Restored
-    from paceline.files import private_writing
+    from paceline.base.files import private_writing
+    from paceline.training.checkpoint import weights
+    from paceline.training.checkpoint.restore import Restored
 
     def check(target: Path) -> None:
         if target.exists() and not private_writing.is_plain_file(target):

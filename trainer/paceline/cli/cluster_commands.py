@@ -6,12 +6,12 @@ import shlex
 import sys
 from datetime import UTC, datetime
 
+from paceline.base import json_text
+from paceline.base.manifest import scripts
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import own_command, printable, printable_log_line
 from paceline.cli import download_command, follow, script_options
 from paceline.client import Client, Submission, TrainingInfo, code_upload, pod_settings
-from paceline.manifest import scripts
-from paceline.telemetry import json_text
-from paceline.terminal import standard_streams
-from paceline.terminal.text import own_command, printable, printable_log_line
 from paceline_core.errors import SpecError
 
 LONGEST = 2000  # Characters shown per line.

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from paceline.base.manifest import scripts
+from paceline.base.manifest.scripts import IMAGE_VARIABLE
+from paceline.base.terminal import standard_streams
 from paceline.cli import project_defaults, script_options
-from paceline.manifest import scripts
-from paceline.manifest.scripts import IMAGE_VARIABLE
-from paceline.terminal import standard_streams
 
 CONTEXT_HELP = "kubectl context (default: the current one)"
 FRESH_BY_DEFAULT = (

@@ -11,19 +11,21 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline import __version__, manifest
+from paceline import __version__
+from paceline.base import manifest
+from paceline.base.files import private_writing
+from paceline.base.manifest import scripts
+from paceline.base.terminal import slow_work, standard_streams
+from paceline.base.terminal.text import printable
 from paceline.cli import cluster_options, observe_command, project_defaults, script_options
-from paceline.files import private_writing
-from paceline.manifest import scripts
-from paceline.terminal import slow_work, standard_streams
-from paceline.terminal.text import printable
-from paceline_core import profiling, validation
 from paceline_core.errors import SpecError
-from paceline_core.timeouts import Timeouts
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import validation
+from paceline_core.reporting import profiling
 
 if TYPE_CHECKING:
     from paceline.client.kubectl import Kubectl
-    from paceline.reports.sources.run_folders import Run
+    from paceline.diagnosis.reports.sources.run_folders import Run
 
 FAILED = 1
 BAD_INPUT = 2
@@ -245,14 +247,14 @@ def _validate(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from paceline.checkpoint.storage.lookup import place_of
     from paceline.cli import resume_options
     from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of, root_of
-    from paceline.launcher.local.background_output import in_background
-    from paceline.launcher.local.display import JsonDisplay, TextDisplay
-    from paceline.launcher.local.planned_kills import PlannedKill
-    from paceline.launcher.local.preflight import Request, earlier_checkpoints, parse_slow
-    from paceline.launcher.local.run import run
+    from paceline.launch.local.background_output import in_background
+    from paceline.launch.local.display import JsonDisplay, TextDisplay
+    from paceline.launch.local.planned_kills import PlannedKill
+    from paceline.launch.local.preflight import Request, earlier_checkpoints, parse_slow
+    from paceline.launch.local.run import run
+    from paceline.training.checkpoint.storage.lookup import place_of
 
     if inherited := resume_options.inherit(options):
         standard_streams.say(printable(f"options of the resumed run: {shlex.join(inherited)}", LONGEST))
@@ -294,7 +296,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def _check_resume(options: argparse.Namespace) -> int:
-    from paceline.resume_check.command import check_resume
+    from paceline.cli.resume_check.command import check_resume
 
     return check_resume(options.file, _manifest_text(options), options.steps, _timeouts())
 
@@ -336,7 +338,7 @@ def _timeouts() -> Timeouts:
 
 
 def _doctor(options: argparse.Namespace) -> int:
-    from paceline.doctor.command import doctor
+    from paceline.cli.doctor.command import doctor
 
     return doctor(options.workers, options.report)
 
@@ -407,7 +409,7 @@ def _explain(options: argparse.Namespace) -> int:
 
 def _run_of(name: str | None = None) -> "Run":
     """Return the named run, or the newest one. Raises SpecError."""
-    from paceline.reports.sources import run_folders
+    from paceline.diagnosis.reports.sources import run_folders
 
     run = run_folders.newest() if name is None else run_folders.at(name)
     if run is None:
@@ -416,8 +418,8 @@ def _run_of(name: str | None = None) -> "Run":
 
 
 def _checkpoint(options: argparse.Namespace) -> int:
-    from paceline.checkpoint.storage.lookup import place_of
     from paceline.cli import checkpoint_command as command
+    from paceline.training.checkpoint.storage.lookup import place_of
 
     with command.as_spec_errors():
         location = place_of(options.run)

@@ -5,14 +5,14 @@ from datetime import datetime
 from pathlib import Path
 
 from paceline import __version__
+from paceline.base.manifest.nodes import BadYaml
+from paceline.base.terminal.text import printable
 from paceline.cli import report_command
-from paceline.manifest.nodes import BadYaml
-from paceline.reports import code_sections, comparison, formatting, rendering
-from paceline.reports.comparison import ComparedRun
-from paceline.reports.manifest_differences import differences
-from paceline.reports.sources.run_files import RunResult
-from paceline.reports.sources.run_folders import Run
-from paceline.terminal.text import printable
+from paceline.diagnosis.reports import code_sections, comparison, formatting, rendering
+from paceline.diagnosis.reports.comparison import ComparedRun
+from paceline.diagnosis.reports.manifest_differences import differences
+from paceline.diagnosis.reports.sources.run_files import RunResult
+from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
 
 PAGE = "comparison.html"

@@ -9,12 +9,12 @@ from contextlib import contextmanager
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable, size_text
 from paceline.client import Client, Downloaded, StoredTraining, pod_settings
 from paceline.client.download import OnProgress
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable, size_text
 
 LINE_SECONDS = 10.0  # Between progress lines, without a terminal.
 LONGEST = 2000  # Characters shown per line.

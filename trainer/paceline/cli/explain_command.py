@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from paceline.reports import formatting, steps_csv
-from paceline.reports.sources.run_folders import Run
-from paceline_core import advice
+from paceline.diagnosis.reports import formatting, steps_csv
+from paceline.diagnosis.reports.sources.run_folders import Run
+from paceline_core.diagnosis import advice
 from paceline_core.errors import SpecError
-from paceline_core.simulation import StepTimes
+from paceline_core.updates.simulation import StepTimes
 
 
 def explain(run: Run) -> Iterator[str]:

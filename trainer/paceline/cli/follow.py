@@ -6,17 +6,17 @@ import sys
 import time
 from collections.abc import Sequence
 
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.script_warnings import ScriptWarnings
+from paceline.base.terminal.text import own_command, printable, printable_log_line
 from paceline.cli import download_command
 from paceline.client import Client, TrainingInfo
 from paceline.client.api import Object
 from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import KubectlError
 from paceline.client.results import Stored, Target
-from paceline.terminal import standard_streams
-from paceline.terminal.script_warnings import ScriptWarnings
-from paceline.terminal.text import own_command, printable, printable_log_line
 from paceline_core.errors import SpecError
-from paceline_core.results_policy import Outcome
+from paceline_core.manifest.results_policy import Outcome
 
 FAILED = 1
 LONGEST = 2000  # Characters shown per line.

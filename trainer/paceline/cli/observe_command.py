@@ -13,13 +13,13 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
-from paceline import startup
+from paceline.base.manifest import scripts
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable
 from paceline.cli import script_options
-from paceline.manifest import scripts
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable
-from paceline_core import stalls
+from paceline.launch import startup
 from paceline_core.errors import SpecError
+from paceline_core.failures import stalls
 
 END_SECONDS = 20.0  # The longest wait for the analysis after the command has ended.
 LONGEST = 5000  # Characters of a line of the summary.
@@ -46,8 +46,8 @@ def observe(options: argparse.Namespace) -> int:
     """Run the command, print the summary, and return the command's exit code. Raises SpecError."""
     words = options.words[options.words[:1] == ["--"] :]
     _check(words, options.metrics_port)
-    from paceline.observe import wrapped_command  # Imported late, because Windows lacks their signals.
-    from paceline.observe.settings import Settings
+    from paceline.diagnosis.observe import wrapped_command  # Imported late, because Windows lacks their signals.
+    from paceline.diagnosis.observe.settings import Settings
 
     name = scripts.name_of(options.name or Path(next(filter(scripts.is_script, words), "training")).stem)
     observer = secrets.token_hex(4)
@@ -65,7 +65,7 @@ def observe(options: argparse.Namespace) -> int:
     environment = os.environ | settings.to_environment()
     try:
         analysis = subprocess.Popen(
-            [sys.executable, "-P", "-m", "paceline.observe.analysis"],
+            [sys.executable, "-P", "-m", "paceline.diagnosis.observe.analysis"],
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -112,7 +112,7 @@ def _summary(analysis: "subprocess.Popen[bytes]", ending: str, folder: Path) -> 
         output, _ = analysis.communicate(f"{ending}\n".encode(), END_SECONDS)
         if analysis.returncode:
             return [f"paceline: there is no summary, because the analysis ended with code {analysis.returncode}"]
-        from paceline.launcher.local.display import summary
+        from paceline.launch.local.display import summary
 
         result = json.loads(output or "null")
         return [] if result is None else ["", *summary(result | {"folder": str(folder)})]

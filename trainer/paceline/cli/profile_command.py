@@ -11,14 +11,14 @@ from pathlib import Path
 from pydantic import Field, ValidationError
 from rich.console import Console
 
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable
 from paceline.cli import trace_command
-from paceline.reports.sources.training_source import Process, TrainingSource
-from paceline.reports.status_answer import Answer, Clean
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable
-from paceline_core import profiling
+from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
+from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.errors import SpecError
-from paceline_core.profiling import State
+from paceline_core.reporting import profiling
+from paceline_core.reporting.profiling import State
 
 POLL_SECONDS = 0.25
 WORKER = "worker-"
@@ -37,7 +37,7 @@ NO_STEP = "made no optimizer step in {seconds} s; see what it does with `pacelin
 
 
 class ProfileAnswer(Answer):
-    """A worker's answer to a query of `paceline_core.profiling`."""
+    """A worker's answer to a query of `paceline_core.reporting.profiling`."""
 
     state: State
     step: int = 0

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from paceline.files import bounded_reading
+from paceline.base.files import bounded_reading
 from paceline_core.errors import SpecError
 
 FILE = "pyproject.toml"

@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from paceline import __version__
-from paceline.files import bounded_reading, private_writing
-from paceline.manifest.redaction import redacted
-from paceline.reports import code_sections, formatting, heat_map, machine, rendering, sections, steps_csv
-from paceline.reports.sections import Facts, Section
-from paceline.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
-from paceline.reports.sources.run_folders import ObservedRun, Run
-from paceline.reports.sources.training_source import Snapshot
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable, printable_lines
+from paceline.base.files import bounded_reading, private_writing
+from paceline.base.manifest.redaction import redacted
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable, printable_lines
+from paceline.diagnosis.reports import code_sections, formatting, heat_map, machine, rendering, sections, steps_csv
+from paceline.diagnosis.reports.sections import Facts, Section
+from paceline.diagnosis.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
+from paceline.diagnosis.reports.sources.run_folders import ObservedRun, Run
+from paceline.diagnosis.reports.sources.training_source import Snapshot
 from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.spec import DistributedTraining

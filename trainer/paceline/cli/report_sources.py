@@ -5,10 +5,10 @@ from paceline.client.api import Api
 from paceline.client.kubectl import Kubectl
 from paceline.client.pod_settings import VOLUME_SCHEME
 from paceline.client.selection import NAME
-from paceline.reports.sources import run_folders, saved_reports
-from paceline.reports.sources.run_folders import Run
-from paceline_core.checkpoint_policy import is_in_object_store
+from paceline.diagnosis.reports.sources import run_folders, saved_reports
+from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
+from paceline_core.manifest.checkpoint_policy import is_in_object_store
 
 
 def find_run(name: str, namespace: str | None, kubectl: Kubectl) -> Run:

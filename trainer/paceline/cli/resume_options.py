@@ -6,10 +6,10 @@ import shlex
 from datetime import timedelta
 from pathlib import Path
 
-from paceline.checkpoint.storage.checkpoint_folder import FOLDER
 from paceline.cli import script_options
-from paceline.launcher.local.run_options import OPTIONS, RunOptions
-from paceline.reports.sources.run_folders import MANIFEST, Run
+from paceline.diagnosis.reports.sources.run_folders import MANIFEST, Run
+from paceline.launch.local.run_options import OPTIONS, RunOptions
+from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER
 from paceline_core.errors import SpecError
 
 

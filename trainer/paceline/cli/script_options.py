@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
-from paceline.manifest import scripts
-from paceline.manifest.scripts import Script
+from paceline.base.manifest import scripts
+from paceline.base.manifest.scripts import Script
 from paceline_core import modes
 from paceline_core.errors import SpecError
 

@@ -2,11 +2,11 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from paceline.control.stalls import stacks
-from paceline.control.stalls.stacks import Stacks
-from paceline.reports.sources.training_source import Process, TrainingSource
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable
+from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
+from paceline.diagnosis.stalls import stacks
+from paceline.diagnosis.stalls.stacks import Stacks
 from paceline_core.errors import SpecError
 
 CONCURRENCY = 16

@@ -11,13 +11,13 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from paceline.reports import formatting
-from paceline.reports.sources.training_source import Snapshot, TrainingSource
-from paceline.reports.status_answer import MAX_ROWS, selection
-from paceline.reports.worker_table import legend, table
-from paceline.telemetry import json_text
-from paceline.terminal.standard_console import standard_console
-from paceline.terminal.text import printable
+from paceline.base import json_text
+from paceline.base.terminal.standard_console import standard_console
+from paceline.base.terminal.text import printable
+from paceline.diagnosis.reports import formatting
+from paceline.diagnosis.reports.sources.training_source import Snapshot, TrainingSource
+from paceline.diagnosis.reports.status_answer import MAX_ROWS, selection
+from paceline.diagnosis.reports.worker_table import legend, table
 from paceline_core.errors import SpecError
 from paceline_core.status import Status
 

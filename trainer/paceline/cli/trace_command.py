@@ -9,12 +9,12 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.progress import Progress
 
+from paceline.base import json_text
+from paceline.base.files import private_writing
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable
 from paceline.cli.trace_events import MAX_EVENTS, Timeline, TraceAnswer, timeline
-from paceline.files import private_writing
-from paceline.reports.sources.training_source import Process, TrainingSource
-from paceline.telemetry import json_text
-from paceline.terminal import standard_streams
-from paceline.terminal.text import printable
+from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
 from paceline_core.errors import SpecError
 
 CONCURRENCY = 16  # Concurrent trace requests.

@@ -15,8 +15,8 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from paceline import __version__
-from paceline.reports.status_answer import Answer, Clean, Count
-from paceline_core.launch import Role
+from paceline.diagnosis.reports.status_answer import Answer, Clean, Count
+from paceline_core.lifecycle.launch import Role
 
 MAX_EVENTS = 1_000_000  # About 100 MB, which the viewers can still open.
 Event = dict[str, Any]

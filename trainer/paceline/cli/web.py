@@ -2,14 +2,14 @@
 
 import time
 
+from paceline.base.terminal.text import printable
 from paceline.client.cluster_training import ClusterTraining
-from paceline.reports import live, rendering, steps_csv
-from paceline.reports.sources.run_folders import ObservedRun, Run
-from paceline.reports.sources.training_source import TrainingSource
-from paceline.reports.step_history import Drawn
-from paceline.telemetry.http_pages import REST_FACTOR, Html, serve
-from paceline.telemetry.metrics import DETAILED, Instruments
-from paceline.terminal.text import printable
+from paceline.diagnosis.reports import live, rendering, steps_csv
+from paceline.diagnosis.reports.sources.run_folders import ObservedRun, Run
+from paceline.diagnosis.reports.sources.training_source import TrainingSource
+from paceline.diagnosis.reports.step_history import Drawn
+from paceline.diagnosis.telemetry.http_pages import REST_FACTOR, Html, serve
+from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
 from paceline_core.errors import SpecError
 
 PAUSE_SECONDS = 2.0

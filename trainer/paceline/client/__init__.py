@@ -8,12 +8,12 @@ Example:
     print(client.wait(name).phase, client.download(name).folder)
 """
 
+from paceline.base.manifest.scripts import Script
 from paceline.client.results import Downloaded
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.trainings import Client
-from paceline.launcher.stored_trainings import StoredTraining
-from paceline.manifest.scripts import Script
+from paceline.launch.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 
 __all__ = ["Client", "Downloaded", "Script", "SpecError", "StoredTraining", "Submission", "TrainingInfo"]

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from paceline.base import json_text
 from paceline.client.kubectl import NO_KUBECTL, Kubectl, KubectlError
 from paceline.client.selection import NAME
-from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
 from paceline_core.spec import API_VERSION
 

@@ -9,14 +9,14 @@ from typing import Any
 from pydantic import Field, ValidationError
 
 from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
-from paceline.reports import status_answer
-from paceline.reports.sources import local_process
-from paceline.reports.sources.training_source import Process, Snapshot
-from paceline.reports.status_answer import Answer, Clean, Number
-from paceline_core import validation
+from paceline.diagnosis.reports import status_answer
+from paceline.diagnosis.reports.sources import local_process
+from paceline.diagnosis.reports.sources.training_source import Process, Snapshot
+from paceline.diagnosis.reports.status_answer import Answer, Clean, Number
 from paceline_core.bounds import MAX_NAMES
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role, replicas
+from paceline_core.lifecycle.launch import Role, replicas
+from paceline_core.manifest import validation
 from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
 from paceline_core.status import GoodputStatus
 

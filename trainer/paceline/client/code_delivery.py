@@ -7,9 +7,9 @@ from typing import Any
 
 from paceline.client import pod_settings
 from paceline.client.pod_settings import trainer_of
-from paceline.launcher.submitted_code import CODE, FOLDER, SCRIPT_FOLDER
-from paceline_core import server_pod
+from paceline.launch.submitted_code import CODE, FOLDER, SCRIPT_FOLDER
 from paceline_core.errors import SpecError
+from paceline_core.manifest import server_pod
 from paceline_core.spec import SERVERS_FIELD
 
 Object = dict[str, Any]

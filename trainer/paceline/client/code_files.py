@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
+from paceline.base.files.credentials import CREDENTIALS
+from paceline.base.terminal.text import size_text
 from paceline.client import file_selection
-from paceline.files.credentials import CREDENTIALS
-from paceline.terminal.text import size_text
 from paceline_core.errors import SpecError
 
 LARGEST_SHOWN = 5

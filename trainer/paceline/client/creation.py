@@ -26,8 +26,8 @@ from paceline.client.kubectl import KubectlError
 from paceline.client.storage import Location, Storage
 from paceline.client.submission import CLAIMS, Submission
 from paceline.client.training_info import SUBMITTER, TrainingInfo
-from paceline_core.checkpoint_policy import Resume
 from paceline_core.errors import SpecError
+from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.spec import API_VERSION, KIND
 
 CODE_FOLDER = "code"  # In the training's folder of its storage.

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatch
 from pathlib import Path
 
-from paceline.checkpoint.manifest import sha256
+from paceline.base import json_text
 from paceline.client.storage import Storage
-from paceline.launcher.result_files import CHANGED, Index, ResultFile, State, pod_order
-from paceline.model import weight_files
-from paceline.telemetry import json_text
+from paceline.launch.result_files import CHANGED, Index, ResultFile, State, pod_order
+from paceline.training.checkpoint.manifest import sha256
+from paceline.training.model import weight_files
 from paceline_core.errors import SpecError
-from paceline_core.results_policy import FOLDER
+from paceline_core.manifest.results_policy import FOLDER
 
 STAGING = ".paceline-download"  # In the target. It holds finished files by their hash, so a download can be resumed.
 MERGE = "merge"  # In that folder.
@@ -163,7 +163,7 @@ class Download:
         parts = [file for file in _weights(self.indexes) if _is_part(file)]
         if not parts or self.missing_parts() or any(file.sha256 in self.damaged for file in parts):
             return []
-        from paceline.model import merged_weights
+        from paceline.training.model import merged_weights
 
         folder = self._staging / MERGE
         shutil.rmtree(folder, ignore_errors=True)

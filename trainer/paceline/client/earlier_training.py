@@ -4,15 +4,15 @@ import json
 import shlex
 from collections.abc import Callable
 
+from paceline.base.terminal import slow_work
+from paceline.base.terminal.text import size_text
 from paceline.client import results, shared_dirs
 from paceline.client.storage import Storage
 from paceline.client.submission import Submission
-from paceline.launcher.result_files import LATEST, State
-from paceline.launcher.stored_trainings import StoredTraining
-from paceline.terminal import slow_work
-from paceline.terminal.text import size_text
-from paceline_core.checkpoint_policy import Resume
+from paceline.launch.result_files import LATEST, State
+from paceline.launch.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
+from paceline_core.manifest.checkpoint_policy import Resume
 
 
 class EarlierTraining:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
-from paceline.files.credentials import VARIABLE_FILES
-from paceline.reports.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
+from paceline.base.files.credentials import VARIABLE_FILES
+from paceline.diagnosis.reports.sources.run_folders import ENDPOINTS, MANIFEST, RESULT
 from paceline_core.errors import SpecError
 
 # These are left out whatever git says.

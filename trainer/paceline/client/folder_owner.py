@@ -2,8 +2,8 @@
 
 from pydantic import BaseModel, ValidationError
 
+from paceline.base import json_text
 from paceline.client.storage import Storage
-from paceline.telemetry import json_text
 from paceline_core.errors import SpecError
 
 FILE = "owner.json"

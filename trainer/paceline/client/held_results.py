@@ -11,9 +11,9 @@ from paceline.client.kubectl import KubectlError
 from paceline.client.results import Downloaded, Target
 from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import KeepWaiting, WaitingPod
-from paceline.launcher.pod.held_files import WAITING
-from paceline_core import results_policy
+from paceline.launch.pod.held_files import WAITING
 from paceline_core.errors import SpecError
+from paceline_core.manifest import results_policy
 
 TRIES = 3  # To fetch one pod's results.
 STOP_SECONDS = 90.0  # How long the workers of a failed training may take to stop and offer their files.

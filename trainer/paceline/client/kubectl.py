@@ -13,8 +13,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, Any, Self
 
-from paceline.files import bounded_reading
-from paceline.terminal.text import printable
+from paceline.base.files import bounded_reading
+from paceline.base.terminal.text import printable
 from paceline_core.errors import SpecError
 
 SECONDS = 20.0  # Timeout per request.

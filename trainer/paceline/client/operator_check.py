@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.kubectl import KubectlError
-from paceline_core import server_pod
 from paceline_core.errors import SpecError
-from paceline_core.run_policy import RunPolicy
+from paceline_core.manifest import server_pod
+from paceline_core.manifest.run_policy import RunPolicy
 
 ANSWER_SECONDS = 30
 POLL_SECONDS = 0.2

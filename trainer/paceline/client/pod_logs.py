@@ -13,11 +13,11 @@ from paceline.client import code_delivery
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.watch import Watch
-from paceline_core import validation
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role
-from paceline_core.launch import replicas as processes_of
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.lifecycle.launch import Role
+from paceline_core.lifecycle.launch import replicas as processes_of
+from paceline_core.manifest import validation
+from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 
 CONTAINERS = (code_delivery.NAME, TRAINER_CONTAINER, SERVER_CONTAINER)
 DEFAULT_WORKERS = 4  # Followed unless the user names pods.

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Any, Self
 
-from paceline_core import server_pod
-from paceline_core.devices import CUDA_DEVICES
 from paceline_core.errors import SpecError
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER, expanded
+from paceline_core.lifecycle.devices import CUDA_DEVICES
+from paceline_core.manifest import server_pod
+from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER, expanded
 from paceline_core.spec import MEMBERS
 
 Object = dict[str, Any]

@@ -7,8 +7,8 @@ from paceline.client import storage
 from paceline.client.api import Api
 from paceline.client.storage import Location
 from paceline.client.training_info import TrainingInfo
-from paceline.reports.sources import saved_reports
-from paceline.reports.sources.run_folders import Run
+from paceline.diagnosis.reports.sources import saved_reports
+from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
 
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from paceline.base import json_text
+from paceline.base.terminal import slow_work, standard_streams
 from paceline.client import storage
 from paceline.client.api import Api
 from paceline.client.download import Download, OnProgress, latest_attempt
@@ -14,12 +16,10 @@ from paceline.client.kubectl import KubectlError
 from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import KeepWaiting, WaitingPod
-from paceline.launcher import result_files
-from paceline.launcher.result_files import Index, Results, State
-from paceline.launcher.stored_trainings import StoredTraining
-from paceline.reports.sources.run_folders import RUNS
-from paceline.telemetry import json_text
-from paceline.terminal import slow_work, standard_streams
+from paceline.diagnosis.reports.sources.run_folders import RUNS
+from paceline.launch import result_files
+from paceline.launch.result_files import Index, Results, State
+from paceline.launch.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 
 RECORD = "paceline-results-{}"  # A ConfigMap that outlives the training with this name.

@@ -4,8 +4,8 @@ import re
 
 from paceline.client.cluster_training import ClusterTraining
 from paceline.client.kubectl import Kubectl, KubectlError
-from paceline.reports.sources import run_folders
-from paceline.reports.sources.training_source import TrainingSource
+from paceline.diagnosis.reports.sources import run_folders
+from paceline.diagnosis.reports.sources.training_source import TrainingSource
 from paceline_core.errors import SpecError
 
 NAME = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")  # A valid training name.

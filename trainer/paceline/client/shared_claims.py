@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from paceline.client import pod_settings
 from paceline.client.pod_settings import Object
 from paceline_core.errors import SpecError
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import MEMBERS
 
 ONE_NODE = "ReadWriteOnce"

@@ -11,21 +11,21 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO
 
-from paceline import storage
+from paceline.base import storage
+from paceline.base.manifest.scripts import default_image
 from paceline.client import pod_settings, shared_claims
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
-from paceline.launcher import volume_files
-from paceline.manifest.scripts import default_image
-from paceline_core import server_pod
-from paceline_core.checkpoint_policy import is_in_object_store
+from paceline.launch import volume_files
 from paceline_core.errors import PacelineError, SpecError
-from paceline_core.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
+from paceline_core.manifest import server_pod
+from paceline_core.manifest.checkpoint_policy import is_in_object_store
+from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 
 MOUNT = "/mnt/volume"
 CONTAINER = "files"
-PROGRAM = ["python", "-P", "-m", volume_files.__name__]
+PROGRAM = ["python", "-P", "-m", "paceline.launcher.volume_files"]
 START_MINUTES = 10  # A node may have to pull the image.
 LIFE_SECONDS = 6 * 3600  # The pod ends by itself if this process is killed.
 END_SECONDS = 60

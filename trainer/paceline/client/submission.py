@@ -10,18 +10,18 @@ from typing import Any, Self
 
 from pathspec import GitIgnoreSpec
 
-from paceline import manifest
+from paceline.base import manifest
+from paceline.base.manifest import scripts
+from paceline.base.manifest.scripts import Script
 from paceline.client import code_delivery, pod_settings
 from paceline.client import shared_dirs as sharing
 from paceline.client.code_files import CodeFiles
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
-from paceline.launcher.result_files import UID
-from paceline.manifest import scripts
-from paceline.manifest.scripts import Script
-from paceline_core import validation
-from paceline_core.checkpoint_policy import Resume
+from paceline.launch.result_files import UID
 from paceline_core.errors import SpecError
-from paceline_core.pod_template import TRAINER_CONTAINER
+from paceline_core.manifest import validation
+from paceline_core.manifest.checkpoint_policy import Resume
+from paceline_core.manifest.pod_template import TRAINER_CONTAINER
 
 CLAIMS = "persistentvolumeclaims"
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"

@@ -6,7 +6,7 @@ from typing import Any
 
 from paceline.client.api import Object
 from paceline.client.cluster_training import ENDED
-from paceline_core import results_policy
+from paceline_core.manifest import results_policy
 
 SUBMITTER = "paceline.dev/submitted-by"  # An annotation.
 

@@ -5,6 +5,8 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from pathlib import Path
 
+from paceline.base.terminal import slow_work, standard_streams
+from paceline.base.terminal.text import printable
 from paceline.client import pod_logs, waiting_pods
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.creation import Creation
@@ -15,12 +17,10 @@ from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
-from paceline.launcher.stored_trainings import StoredTraining
-from paceline.terminal import slow_work, standard_streams
-from paceline.terminal.text import printable
+from paceline.launch.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
-from paceline_core.results_policy import Outcome
-from paceline_core.run_policy import RunPolicy
+from paceline_core.manifest.results_policy import Outcome
+from paceline_core.manifest.run_policy import RunPolicy
 
 POLL_SECONDS = 1.0
 OPERATOR_SECONDS = 30  # How long a new training may be without a status.

@@ -10,11 +10,11 @@ from paceline.client.api import Api
 from paceline.client.download import OnProgress
 from paceline.client.storage import Storage
 from paceline.client.training_info import TrainingInfo
-from paceline.launcher import result_files
-from paceline.launcher.pod.held_files import WAITING
-from paceline.launcher.result_files import Index
-from paceline_core import results_policy
+from paceline.launch import result_files
+from paceline.launch.pod.held_files import WAITING
+from paceline.launch.result_files import Index
 from paceline_core.errors import SpecError
+from paceline_core.manifest import results_policy
 
 ATTEMPT = "paceline.dev/attempt"  # A pod's label.
 EXTEND_SECONDS = results_policy.HOLD_SECONDS / 5

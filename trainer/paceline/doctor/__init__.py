@@ -1,1 +1,1 @@
-"""`paceline doctor`: check a machine's or a cluster's devices and network with short, real trainings."""
+"""The training script of `paceline doctor`. Manifests start it by name, so `paceline.doctor.worker` must not move."""

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 from enum import StrEnum
 
-from paceline.telemetry import json_text
-from paceline.terminal.text import printable
-from paceline_core.number_ranges import ranges
+from paceline.base import json_text
+from paceline.base.terminal.text import printable
+from paceline_core.reporting.number_ranges import ranges
 
 MARKER = "paceline-doctor: "  # The start of a line of output that holds a finding.
 LONGEST = 600  # Characters in a cell.

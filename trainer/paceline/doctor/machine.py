@@ -11,12 +11,12 @@ from pathlib import Path
 import torch
 
 import paceline
-from paceline._torch.device import name as device_name
+from paceline.base._torch.device import name as device_name
+from paceline.base.manifest.redaction import HIDDEN, secret
 from paceline.doctor.findings import Finding, Result, verdict
-from paceline.manifest.redaction import HIDDEN, secret
-from paceline.worker import gpu_driver
-from paceline_core.devices import CUDA_DEVICES
-from paceline_core.launch import PREFIX
+from paceline.training.worker import gpu_driver
+from paceline_core.lifecycle.devices import CUDA_DEVICES
+from paceline_core.lifecycle.launch import PREFIX
 
 SETTINGS = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_")  # The prefixes of variables that affect collectives.
 RDMA_DEVICES = Path("/dev/infiniband")

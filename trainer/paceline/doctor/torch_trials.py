@@ -14,11 +14,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline._torch.device import collective_backend
+from paceline.base._torch.device import collective_backend
 from paceline.doctor import machine
 from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, KILLED, RESUMING, SHARDED_RESUME, Finding, Result
 from paceline.doctor.trial import STEPS, Trial
-from paceline_core.launch import Launch
+from paceline_core.lifecycle.launch import Launch
 
 VICTIM = 1  # The rank of the worker that is killed.
 FATAL_STEP = STEPS - 3

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import paceline
-from paceline._torch.sharding import is_dtensor
+from paceline.base._torch.sharding import is_dtensor
 from paceline.doctor.findings import Finding, verdict
 from paceline.doctor.machine import synchronize
 

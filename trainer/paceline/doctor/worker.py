@@ -10,7 +10,7 @@ import paceline
 from paceline.doctor import collectives, machine, torch_trials
 from paceline.doctor.findings import Finding, merged
 from paceline.doctor.trial import DeviceLoad, Trial
-from paceline_core.launch import Launch
+from paceline_core.lifecycle.launch import Launch
 
 HALF_STEPS = 10  # In bfloat16.
 

@@ -9,10 +9,10 @@ import accelerate
 import torch
 from accelerate.data_loader import DataLoaderDispatcher
 
-from paceline.data.loader_processes import survive_sigterm
-from paceline.data.sampling import mix
 from paceline.integrations import environment
-from paceline.worker.framework_loop import clip_grad_norm
+from paceline.training.data.loader_processes import survive_sigterm
+from paceline.training.data.sampling import mix
+from paceline.training.worker.framework_loop import clip_grad_norm
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 

@@ -8,15 +8,15 @@ import torch
 import torch.distributed as dist
 
 from paceline import _launch, _training, local_rank
-from paceline._torch.device import GLOO, collective_backend
-from paceline.backends.sharded.setup import NEEDS_RING
-from paceline.control.collectives import store_group
-from paceline.model.embeddings import sparse_embeddings
-from paceline_core.devices import CUDA_DEVICES, POD_DEVICES
+from paceline.base._torch.device import GLOO, collective_backend
+from paceline.training.backends.sharded.setup import NEEDS_RING
+from paceline.training.control.collectives import store_group
+from paceline.training.model.embeddings import sparse_embeddings
 from paceline_core.errors import UsageError
+from paceline_core.lifecycle.devices import CUDA_DEVICES, POD_DEVICES
 
 if TYPE_CHECKING:
-    from paceline.worker.training import Training
+    from paceline.training.worker.training import Training
 
 PLAIN_LOOP = "train it in a plain loop with paceline.distribute()"
 LOOPBACK = "127.0.0.1"

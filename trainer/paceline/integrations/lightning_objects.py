@@ -9,12 +9,12 @@ from typing import Any
 
 import torch
 
-from paceline._torch import lightning_loop
+from paceline.base.terminal import script_warnings
 from paceline.integrations import environment
+from paceline.integrations._torch import lightning_loop
 from paceline.integrations.lightning_packages import is_a, overrides, pl
 from paceline.integrations.unsaved_state import is_custom
-from paceline.model import state_values
-from paceline.terminal import script_warnings
+from paceline.training.model import state_values
 from paceline_core.errors import PacelineError
 
 

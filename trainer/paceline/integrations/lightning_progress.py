@@ -4,15 +4,15 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from paceline._torch import lightning_loop
-from paceline._torch.lightning_totals import EpochTotals
-from paceline.checkpoint.random_states import random_states, set_random_states
+from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, unsaved_state
+from paceline.integrations._torch import lightning_loop
+from paceline.integrations._torch.lightning_totals import EpochTotals
 from paceline.integrations.lightning_objects import LightningObjects
 from paceline.integrations.lightning_packages import is_a, pl
 from paceline.integrations.model_changes import ModelChanges
-from paceline.terminal import script_warnings
-from paceline.worker.framework_loop import FrameworkLoop
+from paceline.training.checkpoint.random_states import random_states, set_random_states
+from paceline.training.worker.framework_loop import FrameworkLoop
 from paceline_core.errors import UsageError
 
 NAME = "paceline.integrations.lightning.PacelineStrategy"

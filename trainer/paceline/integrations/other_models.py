@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from paceline._torch.tensor_watcher import TensorWatcher
+from paceline.training._torch.tensor_watcher import TensorWatcher
 
 
 class OtherModels:

@@ -7,13 +7,13 @@ from typing import Any
 from accelerate.data_loader import SeedableRandomSampler, get_sampler, skip_first_batches
 from torch.utils.data import IterableDataset
 
-from paceline.data.datasets import DataSets
-from paceline.data.loader_kinds import nothing
-from paceline.data.remainder import WHOLE, Remainder
-from paceline.data.sampling import mix
-from paceline.data.sharded_loader import CONSTRUCTOR_OPTION, RunningTraining, ShardedLoader
 from paceline.integrations import environment
 from paceline.integrations.accelerate_base import order_by_epoch
+from paceline.training.data.datasets import DataSets
+from paceline.training.data.loader_kinds import nothing
+from paceline.training.data.remainder import WHOLE, Remainder
+from paceline.training.data.sampling import mix
+from paceline.training.data.sharded_loader import CONSTRUCTOR_OPTION, RunningTraining, ShardedLoader
 from paceline_core.errors import UsageError
 
 

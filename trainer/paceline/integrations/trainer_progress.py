@@ -10,14 +10,14 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState
 
-from paceline._torch import trainer_loop
-from paceline.checkpoint.random_states import random_states, set_random_states
+from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, unsaved_state
+from paceline.integrations._torch import trainer_loop
 from paceline.integrations.accelerate_base import order_by_epoch
 from paceline.integrations.unsaved_state import is_custom
-from paceline.model import state_values
-from paceline.terminal import script_warnings
-from paceline.worker.framework_loop import FrameworkLoop
+from paceline.training.checkpoint.random_states import random_states, set_random_states
+from paceline.training.model import state_values
+from paceline.training.worker.framework_loop import FrameworkLoop
 
 # The fields of TrainerState that record progress. The others follow from the arguments.
 STATE_FIELDS = (

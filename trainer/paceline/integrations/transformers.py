@@ -12,13 +12,13 @@ import torch
 import transformers
 
 from paceline import local_rank
-from paceline._torch import trainer_loop
-from paceline._torch.sharding import reshard
+from paceline.base._torch.sharding import reshard
+from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, unsaved_state
+from paceline.integrations._torch import trainer_loop
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP, connect_for_mesh
 from paceline.integrations.trainer_progress import TrainerProgress
-from paceline.terminal import script_warnings
-from paceline.worker.framework_loop import StepLoss
+from paceline.training.worker.framework_loop import StepLoss
 
 __all__ = ["Seq2SeqTrainer", "Trainer"]
 

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from functools import cache
 
+from paceline.base.terminal import script_warnings
 from paceline.integrations import environment
-from paceline.recovery.check_files import UNCALLED_HOOKS
-from paceline.recovery.resume import Phase
-from paceline.terminal import script_warnings
+from paceline.training.recovery.check_files import UNCALLED_HOOKS
+from paceline.training.recovery.resume import Phase
 
 FRAMEWORKS = ("transformers", "lightning", "pytorch_lightning", "paceline")
 

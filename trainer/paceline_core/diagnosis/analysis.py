@@ -3,9 +3,9 @@
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis import account, explanation, samples, what_if
 from paceline_core.diagnosis.account import Account
+from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis.baseline import Baseline
 from paceline_core.diagnosis.findings import Cause, Finding
 from paceline_core.diagnosis.losses import MIN_COST, Period

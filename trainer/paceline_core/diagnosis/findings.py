@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from paceline_core.bounds import Count, Number, Ranks
-from paceline_core.number_ranges import ranges
+from paceline_core.reporting.number_ranges import ranges
 
 LISTED = 3  # Workers that a sentence names one by one.
 RANGES_LENGTH = 60  # Characters.

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from paceline_core.memory import MemoryStatus
+from paceline_core.diagnosis.memory import MemoryStatus
 
 THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
 CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.

@@ -6,7 +6,7 @@ from enum import StrEnum
 from itertools import accumulate, islice
 from typing import NamedTuple, TypeVar
 
-from paceline_core.attribution import MIN_ROUNDS, WINDOW_SECONDS
+from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis.findings import Cause, Location
 from paceline_core.diagnosis.measurements import Phase
 

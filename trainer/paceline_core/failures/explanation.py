@@ -4,11 +4,11 @@ import signal
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from paceline_core import memory
+from paceline_core.diagnosis import memory
 from paceline_core.failures.hangs import Waits, grouped, minority
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Cause, End, Explanation, Idle
-from paceline_core.number_ranges import worker_names
+from paceline_core.reporting.number_ranges import worker_names
 
 LISTED = 3  # Nodes, or groups of workers, in a message.
 SIGNALS = {each.value: each.name for each in signal.Signals}  # Most real-time signals have no name.

@@ -3,8 +3,8 @@
 import signal
 from dataclasses import dataclass
 
+from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import End, Idle, Traffic
-from paceline_core.memory import MemoryStatus
 
 
 @dataclass(frozen=True, eq=False)

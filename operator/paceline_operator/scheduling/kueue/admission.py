@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from paceline_core.run_policy import CleanPodPolicy
+from paceline_core.manifest.run_policy import CleanPodPolicy
 from paceline_operator.decisions.current_phase import started
 from paceline_operator.decisions.decision import Observed, pods_of
 from paceline_operator.decisions.observe import Trouble

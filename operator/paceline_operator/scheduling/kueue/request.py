@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decision import pods_of
 from paceline_operator.objects import labels
 from paceline_operator.objects.pods import Object, PodBuilder, Subject

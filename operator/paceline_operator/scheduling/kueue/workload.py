@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.observe import Trouble, seconds
 from paceline_operator.decisions.persisted_state import text
 from paceline_operator.scheduling.kueue.request import DIGEST, GROUP

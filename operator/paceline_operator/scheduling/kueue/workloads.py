@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
-from paceline_core.launch import Role
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.kubernetes_api.api_errors import NOT_FOUND, CallFailed, ObjectRefused

@@ -1,0 +1,147 @@
+"""An observed job gets the right outcome, and a failed one its explanation."""
+
+import errno
+import os
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from paceline.base.files import bounded_reading
+from paceline.cli import main
+from paceline.diagnosis.observe import analysis as analysis_module
+from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core.failures.states import End
+from tests.support.observed_jobs import TORCHRUN, record, result, script, start, write_ranks
+from tests.trainer.observe.test_analysis import FIRST, SECOND, analysis, top
+
+LOST = Record(is_last=True, end=End(1, "RuntimeError", is_victim=True))
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch):
+    monkeypatch.setattr(analysis_module, "END_SECONDS", 0.1)
+    monkeypatch.setattr(analysis_module, "EARLY_PERIOD", 0.01)
+
+
+@pytest.mark.parametrize("order", [(FIRST, SECOND), (SECOND, FIRST)])
+@pytest.mark.parametrize(
+    ("ending", "phase", "message"),
+    [
+        ((0,), "Succeeded", ""),
+        ((3,), "Failed", "worker-1 exited with code 3"),
+        ((139,), "Failed", "worker-1 was killed by signal SIGSEGV"),
+        ((1, signal.SIGTERM), "Interrupted", ""),
+        ((0, signal.SIGTERM), "Interrupted", ""),
+    ],
+)
+def test_outcome_combines_the_ends_of_all_commands(tmp_path, capsys, order, ending, phase, message):
+    write_ranks(tmp_path, FIRST, [0], 2)
+    write_ranks(tmp_path, SECOND, [1], 2)
+    for observer in order:
+        analysis(tmp_path, observer).finish(*(ending if observer == SECOND else (0,)))
+    snapshot = top(tmp_path, capsys)
+    assert (snapshot["phase"], snapshot["message"].partition(" (")[0]) == (phase, message)
+
+
+def test_failure_is_no_interruption_although_the_scheduler_stops_the_others(tmp_path):
+    write_ranks(tmp_path, FIRST, [0], 2, ends=False)
+    write_ranks(tmp_path, SECOND, [1], 2, ends=False)
+    analysis(tmp_path, SECOND).finish(137)
+    outcome = analysis(tmp_path).finish(143, signal.SIGTERM)
+    assert (outcome["result"], outcome["explanation"]["workers"]) == ("Failed", (1,))
+
+
+def test_silent_node_is_named_also_after_its_victims_time_out(tmp_path, capsys):
+    writers = write_ranks(tmp_path, FIRST, [0, 1], 4, ends=False)
+    write_ranks(tmp_path, SECOND, [2, 3], 4, ends=False)
+    following = analysis(tmp_path)
+    following.poll(0)
+    for now, last in ((400, Record(idle=IdleReport(400, 400, (), True))), (407, Record()), (414, LOST)):
+        for writer in writers:
+            writer.append([last])
+        following.poll(now)
+    found = following.finish(1)["explanation"]
+    assert (found["cause"], found["workers"], found["nodes"]) == ("hang", (2, 3), ("node-1",))
+    assert "is over" not in capsys.readouterr().err
+
+
+def test_passing_errors_of_the_folder_lose_nothing_and_are_no_hang(tmp_path, monkeypatch, capsys):
+    def fail(*_):
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+    (writer,) = write_ranks(tmp_path, FIRST, [0], 1, ends=False)
+    following = analysis(tmp_path)
+    following.poll(0)
+    write = os.write
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda file, data: patch.setattr(os, "write", fail) or write(file, data[:9]))
+        with pytest.raises(OSError, match="Stale"):
+            writer.append([record(0, [31]), record(0, [32])])
+    following.poll(1000)
+    assert top(tmp_path, capsys)["message"] == "the measurements of worker-0 have stopped"
+    writer.append([record(0, [33]), Record(is_last=True)])
+    with monkeypatch.context() as patch:
+        patch.setattr(bounded_reading, "open_regular", fail)
+        following.poll(1001)
+    assert following.finish(0)["workers"][0]["applied"] == 33
+
+
+@pytest.mark.slow
+@pytest.mark.real_start
+@pytest.mark.parametrize(("line", "error"), [("import hunter2", "ModuleNotFoundError"), ("hunter2 = (", "SyntaxError")])
+def test_early_error_is_explained_and_printed_as_usual(tmp_path, line, error):
+    (tmp_path / "train.py").write_text(f"import os\n{line}")
+    words = sys.executable, "train.py"
+    usual = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True).stderr
+    with start(tmp_path, *words, setup="") as process:
+        errors = process.communicate()[1]
+    message = f"worker-0 failed with {error} (at train.py:2, before the first step)"
+    assert errors.startswith(f"{usual}\nFailed after")
+    assert errors.endswith(f"Failed: {message}\n")
+    assert not any("hunter2" in file.read_text() for file in (tmp_path / "run").rglob("*.*"))
+    assert main(["report", str(tmp_path / "run"), "-o", str(tmp_path / "page")]) == 0
+    assert message in (tmp_path / "page").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "words"),
+    [
+        ("os.kill(os.getpid(), 9)", "worker-1 was killed by signal SIGKILL"),
+        pytest.param("{}['hunter2']", "worker-1 failed with KeyError (at train.py:", marks=pytest.mark.sweep),
+    ],
+)
+def test_first_failure_under_torchrun_is_named(tmp_path, fault, words):
+    text = f"join(int(os.environ['RANK']), 2)\ntrain(9, lambda step: step == 5 and dist.get_rank() and {fault})"
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with start(tmp_path, *TORCHRUN, f"--master-port={port}", "--no-python", *script(tmp_path, text)) as process:
+        errors = process.communicate()[1]
+    assert errors.splitlines()[-1].startswith(f"Failed: {words}")
+    assert result(tmp_path)["explanation"]["workers"] == [1]
+
+
+STUCK_LOADER = """
+class Data(torch.utils.data.Dataset):
+    def __getitem__(self, index):
+        while os.getppid() == parent: time.sleep(0.1)  # Stuck.
+parent = os.getpid()
+train(2)
+next(iter(torch.utils.data.DataLoader(Data(), sampler=[0], num_workers=1, multiprocessing_context="fork")))
+"""
+
+
+@pytest.mark.slow
+def test_hang_in_a_loaders_process_is_explained_at_the_time_limit(tmp_path):
+    words = script(tmp_path, STUCK_LOADER)
+    line = (tmp_path / "train.py").read_text().partition("# Stuck")[0].count("\n") + 1
+    with start(tmp_path, *words, options=["--stall-seconds=2"]) as process:
+        assert any("has made no progress" in text for text in process.stderr)
+        process.terminate()
+        last = process.communicate()[1].splitlines()[-1]
+    assert last.startswith("Interrupted: worker-0 has made no progress")
+    assert last.endswith(f"in a process of its DataLoader (at train.py:{line}, after step 2)")

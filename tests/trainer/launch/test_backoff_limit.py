@@ -1,0 +1,80 @@
+"""In a local run, one lost worker counts once against backoffLimit, whatever follows from it."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from paceline.launch.local.preflight import Request
+from paceline.launch.local.restarts import RunHistory
+from paceline_core.spec import DistributedTraining
+from tests.support.runs import Run, manifest
+from tests.support.trainer.restarts import KEPT
+
+KILLED = {"replica": "worker-1", "kind": "", "message": "was killed", "victim": False, "restart": True}
+LOST_A_PEER = KILLED | {"kind": "PeerLost", "message": "cannot be replaced alone", "victim": True}
+ABORTED = KILLED | {"victim": True}
+# Without no_sync(), the others cannot repair the ring in the middle of a step.
+ACCUMULATES = (
+    KEPT
+    + """
+import os, time, torch, paceline
+model = torch.nn.Linear(4, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+batches = paceline.shard(torch.utils.data.DataLoader(torch.ones(64, 4), 2))
+for index, batch in enumerate(batches):
+    if paceline.rank() == 1 and index == 10 and not os.path.exists("MARK"):
+        open("MARK", "w").close()
+        wait_until_kept()  # Without a snapshot, all restart at once.
+        os.kill(os.getpid(), 9)
+    model(batch).sum().backward()
+    if index % 4 == 3:
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+)
+
+
+@pytest.fixture
+def history(tmp_path: Path) -> RunHistory:
+    """Return the history of a run that has used its only restart to replace a killed worker."""
+    document = manifest(["true"], "AllReduce", checkpoint={"everySteps": 5}, runPolicy={"backoffLimit": 1})
+    (tmp_path / "manifest.yaml").touch()
+    history = RunHistory(Request(tmp_path, "", DistributedTraining.model_validate(document), tmp_path))
+    assert "restart 1 of 1" in history.replaced(worker("worker-1", KILLED))
+    return history
+
+
+def worker(name: str, failure: dict[str, Any]) -> Any:
+    return SimpleNamespace(name=name, is_worker=True, failure=lambda: failure)
+
+
+def test_fallback_to_full_restart_is_uncounted_only_once(history: RunHistory) -> None:
+    assert history.should_restart_all(LOST_A_PEER)
+    assert "not counted as a restart" in history.prepare_restart(LOST_A_PEER, None)
+    assert not history.should_restart_all(LOST_A_PEER)
+
+
+@pytest.mark.parametrize("failure", [KILLED, ABORTED], ids=["killed", "aborted"])
+def test_second_crash_counts_against_backoff_limit(history: RunHistory, failure: dict[str, Any]) -> None:
+    assert not history.should_restart_all(failure)
+
+
+def test_late_peer_timeout_counts_against_backoff_limit(history: RunHistory) -> None:
+    history.began -= 24 * 3600
+    assert not history.should_restart_all(LOST_A_PEER)
+
+
+def test_secondary_failure_counts_only_for_a_replacement(history: RunHistory) -> None:
+    assert "not counted as a restart" in history.replaced(worker("worker-0", LOST_A_PEER))
+    assert "restart 2 of" in history.replaced(worker("worker-0", LOST_A_PEER))
+
+
+@pytest.mark.slow
+def test_accumulating_script_survives_a_kill_with_limit_1(run: Run, tmp_path: Path) -> None:
+    script = ACCUMULATES.replace("MARK", str(tmp_path / "killed"))
+    outcome = run(script, strategy="AllReduce", checkpoint={"everySteps": 1}, runPolicy={"backoffLimit": 1})
+    assert outcome.code == 0, outcome.output
+    assert not outcome.result["restarts"][-1]["alone"]
+    assert outcome.result["version"] == 4

@@ -1,0 +1,120 @@
+"""Forward hooks that are left out when the user's module is copied, saved or compiled."""
+
+import copy
+import gc
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cache, wraps
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from paceline.base._torch import compat
+from paceline.base._torch.fail_safe import fail_safe
+
+Hook = Callable[..., Any]
+SCRIPT_MODULE = "torch.jit._recursive:create_script_module"
+SKIP_FRAME_APIS = [
+    f"torch._C._dynamo.eval_frame:{name}"
+    for name in ("set_code_exec_strategy", "_FrameExecStrategy", "_FrameAction.SKIP", "_FrameAction.DEFAULT")
+]
+
+
+class Hooks(OrderedDict[int, Any]):
+    """A module's hooks. A deep copy or pickle is a plain OrderedDict without the keys in `own`.
+
+    The length leaves those out too, because torch.cuda.make_graphed_callables refuses a module that has hooks.
+    """
+
+    def __init__(self, hooks: OrderedDict[int, Hook]) -> None:
+        super().__init__(hooks)
+        self.own: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self.keys() - self.own)
+
+    def __bool__(self) -> bool:
+        return len(self.keys()) > 0
+
+    def copy(self) -> Any:
+        """Return all hooks, for a script that sets them aside and puts them back."""
+        copied = Hooks(self)
+        copied.own = self.own
+        return copied
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return OrderedDict((key, hook) for key, hook in self.items() if key not in self.own).__reduce_ex__(protocol)
+
+
+@fail_safe("forward passes")
+def observe(module: torch.nn.Module, before: Hook, after: Hook) -> None:
+    """Call `before` and `after` around the module's forward pass. `before` gets the keyword arguments too."""
+    _hide_from_torchscript()
+    key = _register(module, "_forward_pre_hooks", never_compiled(before))
+    flags = vars(module)["_forward_pre_hooks_with_kwargs"]
+    if not isinstance(flags, Hooks):
+        flags = vars(module)["_forward_pre_hooks_with_kwargs"] = Hooks(flags)
+    flags[key] = True
+    flags.own.add(key)
+    _register(module, "_forward_hooks", never_compiled(after))
+
+
+def _register(module: torch.nn.Module, table: str, hook: Hook) -> int:
+    attributes = vars(module)  # A compiled module forwards getattr and setattr to the module that it wraps.
+    hooks = original = attributes[table]
+    if not isinstance(hooks, Hooks):
+        hooks = attributes[table] = Hooks(original)
+        if original:
+            _redirect_handles(original, hooks)
+    handle = RemovableHandle(hooks)
+    hooks[handle.id] = hook
+    hooks.own.add(handle.id)
+    return handle.id
+
+
+def never_compiled(hook: Hook) -> Hook:
+    """Wrap a hook so that torch.compile neither compiles it nor breaks the graph. Inside a graph it does nothing."""
+
+    def call(*arguments: Any) -> Any:
+        return None if torch.compiler.is_compiling() else hook(*arguments)
+
+    skip_frames(call)  # torch.compiler.disable would fail for a hook that is traced with fullgraph=True.
+    return call
+
+
+@fail_safe("compiled models")
+def skip_frames(function: Hook, recursively: bool = True) -> None:
+    """Keep torch.compile from compiling a function, and by default all that it calls, when it runs between graphs."""
+    apis = [compat.optional(name, "forward and backward of compiled models are not timed") for name in SKIP_FRAME_APIS]
+    if all(api is not None for api in apis):
+        set_strategy, strategy, skip, default = apis
+        set_strategy(function.__code__, strategy(skip, skip if recursively else default))
+
+
+@cache
+def _hide_from_torchscript() -> None:
+    """Make torch.jit.script leave these hooks out. It compiles all that a module has, and offers no way to skip one."""
+    original = compat.find(SCRIPT_MODULE)
+    if original is None:
+        return
+
+    @wraps(original)
+    def create_script_module(module: Any, *arguments: Any, **keywords: Any) -> Any:
+        with ExitStack() as stack:
+            for attributes in map(vars, module.modules() if isinstance(module, torch.nn.Module) else ()):
+                tables = {name: table for name, table in attributes.items() if isinstance(table, Hooks)}
+                stack.callback(attributes.update, tables)
+                attributes.update({name: copy.copy(table) for name, table in tables.items()})
+            return original(module, *arguments, **keywords)
+
+    torch.jit._recursive.create_script_module = create_script_module  # type: ignore[assignment]
+
+
+def _redirect_handles(old: OrderedDict[int, Hook], new: Hooks) -> None:
+    """Point the script's hook handles, which refer to the old dict, at the new one."""
+    for candidate in gc.get_objects():
+        if type(candidate) is RemovableHandle and candidate.hooks_dict_ref() is old:
+            candidate.hooks_dict_ref = weakref.ref(new)

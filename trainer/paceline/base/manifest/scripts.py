@@ -1,0 +1,150 @@
+"""Generate the manifest for a script, so that `paceline run` and `paceline submit` need no YAML."""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from paceline.version import __version__
+from paceline_core import modes
+from paceline_core.errors import SpecError
+from paceline_core.manifest import validation
+from paceline_core.manifest.pod_template import TRAINER_CONTAINER
+from paceline_core.spec import API_VERSION, KIND, MEMBERS, SERVERS_FIELD, is_ring
+
+IMAGE_VARIABLE = "PACELINE_IMAGE"
+GPU = "nvidia.com/gpu"
+LONGEST_NAME = 48
+DEFAULT_WORKERS = 2
+CHECKPOINT_SECONDS = 600  # Between checkpoints, with storage but without an interval.
+LEAST_MEMORY = 4 << 20  # Bytes. No container starts with less.
+RUNS_MODULES = re.compile(r"python[\d.]*|torchrun|accelerate")  # After these commands, -m names a module.
+LAUNCHERS = ("torch.distributed.", "accelerate.commands.")
+# A ring also runs scripts that use torch.distributed themselves.
+DEFAULT_STRATEGY = modes.names(lambda mode: mode.ring)[0]
+
+
+def default_image() -> str:
+    """Return the image in PACELINE_IMAGE, or else the one that `make images` builds."""
+    return os.environ.get(IMAGE_VARIABLE) or f"localhost/paceline/trainer:{__version__}"
+
+
+def is_script(path: str | Path) -> bool:
+    """Return True if a file argument names a Python script rather than a manifest."""
+    return Path(path).suffix == ".py"
+
+
+def program_of(words: Sequence[str]) -> str:
+    """Return the name of a command's script, module or executable, without arguments, which can hold secrets."""
+    runs_modules = False
+    for before, word in zip(("", *words), words, strict=False):
+        if not re.fullmatch(r"\w[\w.-]*", name := Path(word).name) or "=" in word:
+            continue
+        if is_script(name) or (runs_modules and before == "-m" and not name.startswith(LAUNCHERS)):
+            return name
+        runs_modules |= bool(RUNS_MODULES.fullmatch(name))
+    return Path(words[0]).name
+
+
+def name_of(text: str) -> str:
+    """Turn a text, such as a script's name, into a valid name of a training."""
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
+    return (name if name[:1].isalpha() else f"training-{name}")[:LONGEST_NAME].rstrip("-")
+
+
+@dataclass(frozen=True)
+class Script:
+    """A Python script and the size of its training.
+
+    Attributes:
+        path: The script, relative to the workers' working directory.
+        arguments: Its command-line arguments.
+        workers: The number of worker pods.
+        strategy: A parameter-server strategy, or the ring topology.
+        gpus: NVIDIA GPUs per worker pod.
+        cpus: CPUs per worker pod, as a Kubernetes quantity.
+        memory: Memory per worker pod, as a Kubernetes quantity.
+        env: The workers' environment variables.
+        collect_garbage_every: The steps between full garbage collections, or None to leave them automatic.
+    """
+
+    path: str | Path
+    arguments: Sequence[str] = ()
+    workers: int = DEFAULT_WORKERS
+    strategy: str = DEFAULT_STRATEGY
+    gpus: int = 0
+    cpus: str | None = None
+    memory: str | None = None
+    env: Mapping[str, str] = field(default_factory=dict)
+    collect_garbage_every: int | None = None
+
+    def manifest(self) -> dict[str, Any]:
+        """Return a DistributedTraining that is named after the script. Raises SpecError."""
+        if (match := re.fullmatch(r"([0-9]*\.?[0-9]+)m?", str(self.memory))) and float(match[1]) < LEAST_MEMORY:
+            units = f"{match[1]}Gi or {match[1]}Mi"
+            raise SpecError(
+                [f"--memory {self.memory} counts bytes, and is too little to start; give a unit, as in {units}"]
+            )
+        in_ring = modes.mode(self.strategy).ring
+        spec: dict[str, Any] = {"topology": next(str(name) for name in MEMBERS if is_ring(name) == in_ring)}
+        if not in_ring:
+            spec[SERVERS_FIELD] = {"strategy": self.strategy}
+        spec["workers"] = {"replicas": self.workers}
+        if self.collect_garbage_every is not None:
+            spec["workers"]["collectGarbageEverySteps"] = self.collect_garbage_every
+        spec["workers"]["template"] = {"spec": self._pod()}
+        document = {
+            "apiVersion": API_VERSION,
+            "kind": KIND,
+            "metadata": {"name": name_of(Path(self.path).stem)},
+            "spec": spec,
+        }
+        validation.training(document)
+        return document
+
+    def _pod(self) -> dict[str, Any]:
+        path = Path(self.path).as_posix()
+        words = ["python", f"./{path}" if path.startswith("-") else path, *self.arguments]
+        container: dict[str, Any] = {
+            "name": TRAINER_CONTAINER,
+            "image": default_image(),
+            "command": [_literal(word) for word in words],
+        }
+        if self.env:
+            container["env"] = [{"name": name, "value": _literal(value)} for name, value in self.env.items()]
+        wanted = {GPU: self.gpus, "cpu": self.cpus, "memory": self.memory}
+        if limits := {name: amount for name, amount in wanted.items() if amount}:
+            container["resources"] = {"limits": limits}
+        tolerations = [{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}]
+        return {"containers": [container], **({"tolerations": tolerations} if self.gpus else {})}
+
+
+def add_checkpoints(document: dict[str, Any], to: str | None, every: int | timedelta | None) -> None:
+    """Make a manifest save checkpoints to this location, or after this many steps or this time. 0 turns them off.
+
+    The manifest's own location is kept. Without an interval, a script that cannot have checkpoints trains without them.
+    """
+    spec = document["spec"]
+    own = dict(spec.pop("checkpoint", None) or {})
+    if every is not None:
+        interval = {"everySteps": every} if isinstance(every, int) else {"everySeconds": every.total_seconds()}
+        own = {name: value for name, value in own.items() if not name.startswith("every")} | interval if every else {}
+    elif to is not None and not own:
+        own = {"everySeconds": CHECKPOINT_SECONDS, "optional": True}
+    if own:
+        spec["checkpoint"] = own | ({"to": to} if to is not None and not own.get("to") else {})
+
+
+def to_yaml(document: Mapping[str, Any]) -> str:
+    """Return a manifest's text, with its fields in their order."""
+    return yaml.safe_dump(dict(document), sort_keys=False, allow_unicode=True)
+
+
+def _literal(text: str) -> str:
+    """Escape a text, because Kubernetes expands `$(NAME)` and `$$` in commands and variables."""
+    return text.replace("$", "$$") if re.search(r"\$[$(]", text) else text

@@ -1,0 +1,134 @@
+"""Run the doctor's script on this machine, once in each kind of update mode and for each further check."""
+
+import sys
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from paceline.base import manifest
+from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, Finding, Result, verdict
+from paceline.launch.local.preflight import Request
+from paceline.launch.local.run import run
+from paceline_core.modes import MODES, Mode
+from paceline_core.spec import API_VERSION, KIND, SERVERS_FIELD, Topology, is_ring
+from paceline_core.strategies import STRATEGIES
+
+SLOWED = 1  # The rank of the worker whose device is slowed.
+WAIT_SECONDS = 120  # A broken network or driver shows as a wait, which this ends.
+BUCKET_MIB = 0.004  # The doctor's small model then has several buckets.
+CHECKPOINT_STEPS = 15
+
+
+@dataclass(frozen=True)
+class Training:
+    """One of the doctor's runs. `trial` names a training with torch's own process group."""
+
+    mode: Mode
+    trial: str | None = None
+
+    @property
+    def name(self) -> str:
+        """Return the name of its check."""
+        return self.trial or self.mode.name
+
+
+RING = Training(next(mode for mode in MODES.values() if mode.ring))
+# The ring comes first, since its run also checks the machine.
+TRAININGS = (
+    RING,
+    Training(next(m for m in MODES.values() if not m.ring and m.knobs.local is None and m.knobs.waits_for_all)),
+    Training(next(mode for mode in MODES.values() if mode.knobs.local is not None)),
+    *(Training(RING.mode, trial) for trial in (DDP, FSDP2, *RESUMING, COMPILED, CAPTURE)),
+)
+
+
+class Collector:
+    """A run's display that passes on the findings in its output, and keeps how it ended."""
+
+    def __init__(self, found: Callable[[Finding], None]) -> None:
+        self._found = found
+        self.ending: Mapping[str, Any] = {}
+        self.error = ""
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Ignore the start."""
+
+    def note(self, text: str) -> None:
+        """Ignore a note."""
+
+    def waits(self) -> None:
+        """Ignore a wait."""
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Ignore the progress."""
+
+    def line(self, name: str, line: str) -> None:
+        """Pass on a finding."""
+        del name
+        if (finding := Finding.from_line(line)) is not None:
+            self._found(finding)
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Keep the root cause."""
+        self.error = f"{failure['replica']}: {failure['message']}"
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Keep the result."""
+        self.ending = result
+
+
+def check(training: Training, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
+    """Make one run. Return the folder of a run that failed; others are removed. Raises KeyboardInterrupt."""
+    is_slowed = training.mode.knobs.local is None and training.trial is None
+    arguments = [*(["--machine"] if checks_machine else []), *([f"--slowed={SLOWED}"] if is_slowed else [])]
+    text = yaml.safe_dump(_manifest(training, workers, arguments))
+    collector = Collector(found)
+    with tempfile.TemporaryDirectory(prefix="paceline-doctor-") as name:
+        file = Path(name, "doctor.yaml")
+        folder = Path(name, "run")
+        code = run(Request(file, text, manifest.one(text, file), folder), collector)
+        if code and not collector.error:
+            raise KeyboardInterrupt
+        if code:
+            # A machine that cannot compile or capture still trains the scripts that do neither.
+            result = Result.WARNING if training.trial in (COMPILED, CAPTURE) else Result.FAILED
+            found(Finding(f"{training.name} run", result, collector.error))
+            return folder.rename(tempfile.mkdtemp(prefix="paceline-doctor-"))
+    if is_slowed:
+        found(check_straggler(training.name, collector.ending["verdict"]))
+    return None
+
+
+def check_straggler(mode: str, named: Mapping[str, Any] | None) -> Finding:
+    """Check that a run's verdict names the slowed worker."""
+    name = f"{mode} straggler"
+    if named is None or named["worker"] != SLOWED:
+        other = "nobody" if named is None else f"worker-{named['worker']}"
+        return verdict(name, False, f"worker-{SLOWED} was slowed, but {other} is named; is the machine busy?")
+    lag = f"{named['lag_seconds'] * 1e3:.0f} ms per step"
+    return verdict(name, True, f"the slowed device of worker-{SLOWED} is named: {lag}, cause: {named['cause']}")
+
+
+def _manifest(training: Training, workers: int, arguments: list[str]) -> dict[str, Any]:
+    mode = training.mode
+    if training.trial is not None:
+        arguments = [*arguments, f"--trial={training.trial}"]
+    container = {"name": "trainer", "command": [sys.executable, "-P", "-m", "paceline.doctor.worker", *arguments]}
+    spec: dict[str, Any] = {
+        "topology": next(str(topology) for topology in Topology if is_ring(topology) == mode.ring),
+        "workers": {"replicas": workers, "template": {"spec": {"containers": [container]}}},
+        "gradients": {"timeoutSeconds": WAIT_SECONDS, "bucketMib": BUCKET_MIB},
+        "runPolicy": {"backoffLimit": 0, "startTimeoutSeconds": WAIT_SECONDS},
+    }
+    if training.trial in RESUMING:
+        spec["checkpoint"] = {"everySteps": CHECKPOINT_STEPS}
+        spec["runPolicy"]["backoffLimit"] = 1
+    if not mode.ring:
+        # With one local step of SGD, the mean of the workers' weights equals a step on their mean gradient.
+        settings = {} if mode.knobs.local is None else {STRATEGIES[mode.name].field: {"steps": 1}}
+        spec[SERVERS_FIELD] = {"strategy": mode.name, **settings}
+    return {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "doctor"}, "spec": spec}

@@ -1,0 +1,152 @@
+"""Run a training for `paceline check-resume`, with checkpoints of its own and with its steps recorded."""
+
+import copy
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from paceline.base import manifest
+from paceline.base.manifest import scripts
+from paceline.cli.resume_check.written_files import WrittenFiles
+from paceline.launch.local.preflight import Request
+from paceline.launch.local.run import run
+from paceline.training.backends.native.backend import SAVES_ITSELF
+from paceline.training.checkpoint.commit import NOT_SAVED
+from paceline.training.checkpoint.storage.location import CheckpointLocation
+from paceline.training.recovery.check_files import CheckPlan, KeptValue, Records
+from paceline_core import modes
+from paceline_core.errors import SpecError
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import validation
+from paceline_core.spec import SERVERS_FIELD
+
+PROGRESS_SECONDS = 10.0
+KEPT_LINES = 1000
+NEEDS_DISTRIBUTE = (
+    "the script trains through torch.distributed, as with DDP or FSDP, and so saves and resumes by itself; "
+    "check-resume tests scripts that use paceline.distribute() or an integration. Test this one with `paceline run "
+    "--kill`"
+)
+# Settings under which no script resumes exactly, and those that would keep the runs from being made.
+INEXACT_FIELDS = (("workers", "minReplicas"), ("workers", "onLoss"), ("gradients", "encoding"))
+OBSTACLES = (("runPolicy", "backoffLimit"), ("runPolicy", "suspend"))
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One finished run."""
+
+    records: Records
+    result: Mapping[str, Any]  # As in result.json.
+    was_killed: bool
+    save_error: str = ""  # Why the first failed save failed.
+    kept: Sequence[KeptValue] = ()
+    output: Sequence[str] = ()  # Worker 0's last lines.
+
+    @property
+    def steps(self) -> int:
+        """Return the number of steps that the run made."""
+        return max(self.records, default=0)
+
+
+class QuietDisplay:
+    """A run's display that hides the script's output, shows its progress now and then, and keeps its result."""
+
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
+        self._shown_at = time.monotonic()
+        self.ending: Mapping[str, Any] = {}
+        self.error = ""
+        self.save_error = ""
+        self.output = deque[str](maxlen=KEPT_LINES)
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Ignore the start."""
+
+    def line(self, name: str, line: str) -> None:
+        """Keep the reason for a failed save, and worker 0's last lines. The run's logs have all others."""
+        if name == "worker-0":
+            self.output.append(line)
+        self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
+
+    def note(self, text: str) -> None:
+        """Show a note, such as that of a replacement, but not the advice on how to resume an interrupted run."""
+        if "--resume" not in text:
+            self._show(f"  {text}")
+
+    def waits(self) -> None:
+        """Show that the processes are starting."""
+        self._show_if_due("starting")
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Show the step."""
+        self._show_if_due(f"step {status['version']}" if status["version"] else "starting")
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Keep the root cause."""
+        self.error = str(failure["message"])
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Keep the result."""
+        self.ending = result
+
+    def _show_if_due(self, text: str) -> None:
+        if time.monotonic() > self._shown_at + PROGRESS_SECONDS:
+            self._shown_at = time.monotonic()
+            self._show(f"  {text}")
+
+
+class Trials:
+    """The runs of one manifest. `changes` says how they depart from it. The constructor raises SpecError."""
+
+    def __init__(self, file: Path, written: str, timeouts: Timeouts, show: Callable[[str], None]) -> None:
+        self._file = file
+        self._timeouts = timeouts
+        self._show = show
+        original = manifest.one(written, file).spec
+        self._document = copy.deepcopy(manifest.document(written, file))
+        spec = self._document["spec"]
+        self.world_size = original.world_size
+        self.changes = [f"without {'.'.join(path)}" for path in INEXACT_FIELDS if _remove(spec, *path)]
+        for path in OBSTACLES:
+            _remove(spec, *path)
+        if not original.knobs.waits_for_all or original.knobs.local is not None:
+            self.changes.append(f"with {modes.WITHOUT_SERVERS} instead of {original.mode}")
+            spec.pop(SERVERS_FIELD, None)
+            spec["topology"] = modes.WITHOUT_SERVERS
+
+    def run(self, plan: CheckPlan, checkpoint_step: int, resume: CheckpointLocation | None = None) -> Trial:
+        """Make one run in the plan's folder, which also gets its checkpoints. Raises SpecError, KeyboardInterrupt."""
+        document = self._document | {"spec": self._document["spec"] | {"checkpoint": {"everySteps": checkpoint_step}}}
+        plan.folder.mkdir()
+        request = Request(
+            self._file,
+            scripts.to_yaml(document),
+            validation.training(document),
+            plan.folder / "run",
+            resume=resume,
+            timeouts=self._timeouts,
+            extra=plan.to_environment(),
+        )
+        display = QuietDisplay(self._show)
+        files = WrittenFiles(request.working_folder, request.folder, plan.folder.parent)
+        run(request, display)
+        if SAVES_ITSELF in display.error:
+            raise SpecError([NEEDS_DISTRIBUTE])
+        if not display.ending:
+            raise SpecError([display.error])
+        if display.ending["result"] == "Interrupted":
+            raise KeyboardInterrupt
+        written = [KeptValue(kind="file", name=name, value=digest) for name, digest in files.digests().items()]
+        kept = [*plan.kept_values(), *written]
+        return Trial(
+            plan.records(), display.ending, plan.kill_marker.exists(), display.save_error, kept, [*display.output]
+        )
+
+
+def _remove(spec: dict[str, Any], section: str, field: str) -> bool:
+    """Remove a field from a manifest's spec, and return True if it was set."""
+    return (spec.get(section) or {}).pop(field, None) is not None

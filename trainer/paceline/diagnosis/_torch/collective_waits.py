@@ -1,0 +1,118 @@
+"""Observe where a script blocks on a collective, and whether it communicates at all.
+
+A process group's public hooks report when a collective is issued, but not how long the caller then blocks. The methods
+through which Python code blocks are therefore wrapped, as is the one through which FSDP2 makes a stream wait.
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from paceline.base._torch import compat
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.base._torch.module_hooks import skip_frames
+from paceline.base._torch.process_groups import C10D
+
+# The owners of blocking functions. FSDP2 and plain collectives use the first. DTensor and other functional collectives
+# use the operator, also in backward passes and compiled graphs; no graph depends on its `_op`.
+WAITS = {
+    "torch.distributed:Work": ("wait",),
+    "torch:ops._c10d_functional.wait_tensor": ("_op",),
+    "torch:ops._c10d_functional.wait_tensor.default": ("_op",),
+}
+NEWER_WAITS = ("torch:ops._c10d_functional.wait_tensors", "torch:ops._c10d_functional.wait_tensors.default")
+SYNC_BUFFERS = "torch.nn.parallel:DistributedDataParallel._sync_buffers"  # It precedes each forward pass.
+COLLECTIVE = re.compile("_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier|end_coalescing)")
+ON_DEVICE = ("nccl", "xccl")
+GROUPS = f"{C10D}:_world"
+
+
+@fail_safe("waits for collectives")
+def observe(begin: Callable[[], bool | None], end: Callable[..., None]) -> None:
+    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True.
+
+    For DDP's own wait, `end` gets the argument False.
+    """
+    if (method := compat.optional(SYNC_BUFFERS, "waits for DDP's buffers are not measured")) is not None:
+        wrapper: Any = torch.nn.parallel.DistributedDataParallel
+        wrapper._sync_buffers = _observed(method, lambda _: begin(), lambda: end(False))
+    for owner, names in (WAITS | {owner: ("_op",) for owner in NEWER_WAITS if compat.find(owner)}).items():
+        for name in names:
+            method = compat.optional(f"{owner}.{name}", "waits in FSDP and tensor parallelism are not measured")
+            if method is not None:
+                setattr(compat.find(owner), name, _observed(method, lambda _: begin(), end))
+
+
+@fail_safe("waits of streams")
+def observe_streams(stream_class: Any, begin: Callable[[Any], bool | None], end: Callable[[], None]) -> None:
+    """Call `begin` with a stream before it is made to wait for another, and `end` after it if that returned True."""
+    with suppress(TypeError):  # The class of another vendor may be closed to changes.
+        stream_class.wait_event = _observed(stream_class.wait_event, lambda arguments: begin(arguments[0]), end)
+
+
+@fail_safe("synchronous collectives")
+def observe_synchronous(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
+    """Call `begin` and `end` in the same way around synchronous collectives.
+
+    On a device, those run in the current stream, and return nothing to wait for.
+    """
+
+    def before(arguments: tuple[Any, ...]) -> bool | None:
+        return not getattr(arguments[-1], "asyncOp", False) and begin()
+
+    for name in filter(COLLECTIVE.match, dir(dist.ProcessGroup)):
+        setattr(dist.ProcessGroup, name, _observed(getattr(dist.ProcessGroup, name), before, end))
+
+
+@fail_safe("messages to single peers")
+def observe_messages(called: Callable[[], None]) -> None:
+    """Call `called` after each message to or from a single peer is issued."""
+    for name in ("send", "recv"):
+        setattr(dist.ProcessGroup, name, _observed(getattr(dist.ProcessGroup, name), lambda _: True, called))
+
+
+def _observed(
+    method: Callable[..., Any], begin: Callable[[Any], bool | None], end: Callable[[], None]
+) -> Callable[..., Any]:
+    @wraps(method)
+    def wait(*arguments: Any, **keywords: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return method(*arguments, **keywords)
+        is_timed = begin(arguments)
+        try:
+            return method(*arguments, **keywords)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # As it is without this frame.
+            raise
+        finally:
+            if is_timed:
+                end()
+
+    skip_frames(wait)
+    return wait
+
+
+@fail_safe("the number of collectives")
+def operation_count() -> int | None:
+    """Return the number of operations that all process groups have issued, or None if one of them does not say."""
+    world = compat.find(GROUPS)
+    with suppress(AttributeError, RuntimeError):
+        return sum(int(group._get_sequence_number_for_group()) for group in world.pg_map)
+    return None
+
+
+def is_on_device(group: Any) -> bool:
+    """Return True if a group's collectives run on a device, so that any read of a tensor may wait for them."""
+    with suppress(KeyError, RuntimeError, ValueError):  # It has just been destroyed.
+        return any(name in str(dist.get_backend_config(group)) for name in ON_DEVICE)
+    return False
+
+
+def groups() -> list[Any]:
+    """Return this process's groups."""
+    return list(getattr(compat.find(GROUPS), "pg_map", ()))

@@ -1,0 +1,117 @@
+"""Observe the functions through which every script enters torch. Nothing is attached to the script's own objects.
+
+torch's global module hooks would slow every layer down, and compiled graphs depend on them. The other functions have
+no hooks at all.
+"""
+
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+import torch
+from torch.compiler import is_compiling, is_dynamo_compiling
+
+from paceline.base._torch import compat
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.base._torch.module_hooks import skip_frames
+
+End = Callable[[Any], object]  # It gets the call's result, or None after an error.
+Begin = Callable[..., End | None]  # It gets the call's arguments, as a tuple and a dict.
+
+MODULE_CALL = "torch.nn:Module.__call__"
+BACKWARD = "torch.autograd:_engine_run_backward"
+LOADER_ITER = "torch.utils.data:DataLoader.__iter__"
+ITERATOR_INIT = "torch.utils.data.dataloader:_BaseDataLoaderIter.__init__"
+ITERATOR_RESET = "torch.utils.data.dataloader:_BaseDataLoaderIter._reset"  # Its processes have started by then.
+ITERATOR_NEXT = "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__"
+ITERATOR_SHUTDOWN = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._shutdown_workers"
+GRADIENT_MODES = (
+    "torch:set_grad_enabled.__init__",  # no_grad calls this.
+    "torch:set_grad_enabled.__call__",
+    *(
+        f"torch:{mode}.{method}"
+        for mode in ("set_grad_enabled", "enable_grad", "inference_mode")
+        for method in ("__enter__", "__exit__")
+    ),
+)
+
+
+@dataclass(slots=True)
+class _Slot:
+    """The observer of one function."""
+
+    begin: Begin | None = None
+    is_muted: bool = False
+
+
+_slots: dict[str, _Slot] = {}
+
+
+@fail_safe("calls of torch")
+def observe(name: str, begin: Begin | None, nested: bool = False) -> None:
+    """Call `begin` before the named function, and what it returns afterwards. This replaces any earlier observer.
+
+    Calls between the two are observed only if `nested` is True, and calls within a compiled graph never are.
+    """
+    if name not in _slots:
+        _slots[name] = _Slot()
+        if (original := compat.optional(name, "its calls are not measured")) is not None:
+            owner, attribute = re.split(r"[.:](?=\w+$)", name)
+            setattr(compat.find(owner), attribute, _observed(original, _slots[name], nested))
+    _slots[name].begin = begin
+
+
+def loader_pids(iterator: Any) -> tuple[int, ...]:
+    """Return the process IDs of a DataLoader's iterator, from `ITERATOR_RESET` on."""
+    return tuple(worker.pid for worker in getattr(iterator, "_workers", ()) if hasattr(worker, "pid"))
+
+
+def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callable[..., Any]:
+    is_finalizing = sys.is_finalizing
+
+    def enter(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+        return None if is_finalizing() or slot.begin is None or is_compiling() else slot.begin(arguments, keywords)
+
+    def leave(end: End, result: Any) -> None:
+        end(result)
+
+    @wraps(original)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        # A loader may be shut down after Python has cleared this module.
+        if is_dynamo_compiling is None or is_dynamo_compiling():
+            return original(*arguments, **keywords)
+        try:
+            if slot.is_muted or (end := enter(arguments, keywords)) is None:
+                return original(*arguments, **keywords)
+            result = None
+            try:
+                slot.is_muted = not nested
+                result = original(*arguments, **keywords)
+            finally:
+                slot.is_muted = False
+                leave(end, result)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # As it is without this frame.
+            raise
+        return result
+
+    skip_frames(enter)
+    skip_frames(leave)
+    skip_frames(call, recursively=False)
+    return call
+
+
+def observe_gradient_mode(changed: Callable[[bool], None]) -> None:
+    """Call `changed` with the new mode in each thread that turns gradients on or off."""
+
+    @fail_safe("the gradient mode")
+    def end(_: Any) -> None:
+        # Within the forward() of an autograd.Function, torch itself turns both kinds of gradients off and on again.
+        if torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled():
+            changed(torch.is_grad_enabled())
+
+    for name in GRADIENT_MODES:
+        observe(name, lambda *_: end, nested=True)

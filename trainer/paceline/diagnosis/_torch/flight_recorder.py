@@ -1,0 +1,90 @@
+"""Read a worker's latest collectives from torch's flight recorder, or else only count them."""
+
+import json
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch.distributed as dist
+
+from paceline.base._torch import compat
+from paceline.base._torch import device as devices
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis._torch import collective_waits
+from paceline_core.failures.states import MAX_GROUPS, MAX_RECENT, TEXT_LENGTH, Collective, Traffic
+
+Entry = Mapping[str, Any]
+# Each backend has a recorder of its own. Older versions of torch lack some, or the argument that names one.
+DUMPS = (
+    ("_dump_fr_trace_json", ()),
+    ("_dump_nccl_trace_json", ()),
+    *(("_dump_fr_trace_json", (True, False, backend)) for backend in ("nccl", "nccl2")),
+)
+EQUAL_SIZES = re.compile("all_?reduce|broadcast|all_?gather|reduce_scatter")
+AROUND = 2  # Collectives of a group that are kept before its first unfinished one, and from that on.
+
+
+@fail_safe("the latest collectives")
+def read() -> Traffic | None:
+    """Return this process's collectives, or None without a process group. A full recorder takes about 0.1 s."""
+    entries = []
+    keys = {}
+    counts = {}
+    on_device = set()
+    for group in collective_waits.groups()[:MAX_GROUPS]:
+        with suppress(AttributeError, KeyError, RuntimeError, ValueError):
+            key = f"{group.group_name}/{min(dist.get_process_group_ranks(group))}"[-TEXT_LENGTH:]
+            counts[key] = int(group._get_sequence_number_for_group())
+            keys[group.group_name] = key
+            if collective_waits.is_on_device(group):
+                on_device.add(key)
+    for name, arguments in DUMPS if counts else ():
+        with suppress(TypeError, RuntimeError, ValueError), devices.beside_captures():
+            entries += json.loads(compat.find(f"torch._C._distributed_c10d:{name}")(*arguments)).get("entries", ())
+    # The two backends of one group may count separately.
+    entries = [each for each in entries if not (_is_gloo(each) and keys.get(each["process_group"][0]) in on_device)]
+    if any(not (on_device and _is_gloo(each)) for each in entries):
+        return traffic_of(entries, keys, counts)
+    # These counts may include messages to single peers, so they serve only where the stacks show no waits.
+    return Traffic({key: counts[key] for key in on_device}) if counts else None
+
+
+def traffic_of(entries: Iterable[Entry], keys: Mapping[str, str], counts: Mapping[str, int]) -> Traffic:
+    """Summarize the entries. `keys` are by the groups' names, and `counts` serve for groups without entries."""
+    groups = defaultdict[str, list[Entry]](list)
+    for entry in entries:
+        if (key := keys.get(entry["process_group"][0])) is not None:
+            own = groups[key]
+            if own and entry["collective_seq_id"] < own[-1]["collective_seq_id"]:
+                own.clear()  # A destroyed group had the same name.
+            own.append(entry)
+    unfinished = {"" if each["is_p2p"] else key for key, own in groups.items() for each in own if _is_open(each)}
+    recent: list[Collective] = []
+    for key in sorted(groups, key=lambda key: (key not in unfinished, key)):
+        calls = [each for each in groups[key] if not each["is_p2p"]]
+        first = next((index for index, each in enumerate(calls) if _is_open(each)), len(calls))
+        kept = calls[max(0, first - AROUND) : first + AROUND]
+        recent += (Collective(key, each["collective_seq_id"], _operation(each)[:TEXT_LENGTH]) for each in kept)
+    issued = {**counts, **{key: own[-1]["collective_seq_id"] for key, own in groups.items()}}
+    return Traffic(issued, tuple(sorted(unfinished)), tuple(recent[:MAX_RECENT]))
+
+
+def _is_gloo(entry: Entry) -> bool:
+    return bool(entry["profiling_name"].startswith("gloo"))
+
+
+def _is_open(entry: Entry) -> bool:
+    return entry["state"] != "completed" and not entry["retired"]
+
+
+def _operation(entry: Entry) -> str:
+    name: str = entry["profiling_name"].partition(":")[2].strip("_")
+    if "barrier" in name:
+        return "barrier"
+    if not (EQUAL_SIZES.search(name) and entry["input_dtypes"]):
+        return name
+    size = max(sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes"))
+    return f"{name} of {size:,} {entry['input_dtypes'][0]} values"

@@ -1,0 +1,35 @@
+"""The private functions of torch by which a stack is recognized."""
+
+import sys
+
+from paceline.base._torch import compat
+from paceline.diagnosis._torch.code_sites import Site
+
+LOADER = "torch.utils.data.dataloader"
+Frames = frozenset[str]
+AWAITS_BATCH = Frames({f"{LOADER}:_MultiProcessingDataLoaderIter._try_get_data"})
+STARTS_LOADER = Frames(f"{LOADER}:_MultiProcessingDataLoaderIter.{name}" for name in ("__init__", "_shutdown_workers"))
+FETCHES = Frames(f"torch.utils.data._utils.fetch:_{kind}DatasetFetcher.fetch" for kind in ("Map", "Iterable"))
+COMPILES = Frames({"torch._dynamo.convert_frame:_compile", "torch._inductor.compile_fx:compile_fx_inner"})
+RECORDS_ANOMALY = Frames({"torch.fx.traceback:format_stack"})
+ITERATES_TENSOR = Frames({"torch._tensor:Tensor.__iter__"})
+CALLS_MODEL = Frames(
+    {
+        "torch.nn.modules.module:Module._call_impl",
+        "torch.autograd.function:Function.apply",
+        "torch.autograd.function:BackwardCFunction.apply",
+    }
+)
+ALL = AWAITS_BATCH | STARTS_LOADER | FETCHES | COMPILES | RECORDS_ANOMALY | ITERATES_TENSOR | CALLS_MODEL
+
+
+def name(site: Site) -> str:
+    """Return a frame's name as these tables have it."""
+    return f"{site.module}:{site.function}"
+
+
+def check() -> None:
+    """Warn of each function that this torch lacks. This imports nothing."""
+    for each in sorted(ALL):
+        if each.partition(":")[0] in sys.modules:
+            compat.optional(each, "findings may misname what a line does")

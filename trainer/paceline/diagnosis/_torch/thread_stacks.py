@@ -1,0 +1,93 @@
+"""Read the stacks of this process's threads, and recognize the frames in which a script waits for other workers."""
+
+import gc
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain, repeat, takewhile
+from operator import attrgetter, call, methodcaller
+from pathlib import PurePath
+from types import CodeType
+from typing import Any
+
+Frame = tuple[str, int, str]  # File, line and function.
+Position = tuple[CodeType, int, dict[str, Any]]  # A frame's code, offset and globals.
+POSITION = attrgetter("f_code", "f_lasti", "f_globals")
+WRAPPERS = str(PurePath(__file__).with_name("entry_points.py"))  # Stacks leave these frames out.
+# Modules of torch in which a thread blocks only on a collective.
+COLLECTIVES = (
+    "torch/distributed/distributed_c10d.py",
+    "torch/distributed/_functional_collectives.py",
+    "torch/distributed/utils.py",
+    "torch/nn/parallel/distributed.py",
+)
+# torch may also be in a source checkout, or in a mounted folder.
+LIBRARY = re.compile(
+    r"-packages/|/torch/(_|(autograd|cuda|distributed|nn|optim|utils)/)|/lib(64)?/python3|^<(?!string>)|/bin/[^/.]+$"
+)
+PACKAGE = f"{PurePath(__file__).parents[2]}/"
+AWAITS_BATCH = "_try_get_data"
+# The names under which users know these functions of torch.
+CALLS = {"_engine_run_backward": "backward", "_call_impl": "forward", AWAITS_BATCH: "a process of its DataLoader"}
+
+
+def of_all_threads() -> dict[int, list[Frame]]:
+    """Return each thread's frames, innermost first, by thread identifier."""
+    return {
+        thread: [(code.co_filename, line_at(code, offset), code.co_name) for code, offset, _ in positions(thread)]
+        for thread in _list_atomically(chain.from_iterable(map(call, [sys._current_frames])))
+    }
+
+
+def positions(thread: int) -> list[Position]:
+    """Return the positions of a thread's frames, innermost first."""
+    innermost = map(methodcaller("get", thread), map(call, [sys._current_frames]))
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    return [each for each in _list_atomically(map(POSITION, frames)) if each[0].co_filename != WRAPPERS]
+
+
+def _list_atomically(values: Iterator[Any]) -> list[Any]:
+    """Exhaust an iterator that runs no Python code, so that no other thread runs while it holds a frame.
+
+    A held frame keeps its function's locals after the return, and they are then freed in the wrong thread. torch
+    restores thread-local state in the destructors of such locals, for example when it prints a tensor.
+    """
+    # Python 3.11 can also deadlock if it collects garbage while it creates frame objects (CPython issue 106883).
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()
+    try:
+        return list(values)
+    finally:
+        if pauses_collector:
+            gc.enable()
+
+
+def line_at(code: CodeType, offset: int) -> int:
+    """Return the line of an instruction."""
+    return next((line for start, end, line in code.co_lines() if start <= offset < end), None) or code.co_firstlineno
+
+
+def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
+    """Return the innermost line of the user's code, or else of any, and the name of what it waits in."""
+    own = next((index for index, (file, _, _) in enumerate(frames) if _is_users(file)), None)
+    below = frames[:own]
+    calls = [CALLS[function] for _, _, function in frames if function == AWAITS_BATCH]
+    calls += [function for file, _, function in reversed(below) if file.endswith(COLLECTIVES[:2])]
+    calls += [CALLS[function] for _, _, function in below if function in CALLS]
+    lines = [f"{PurePath(file).name[-80:]}:{line}" for file, line, _ in frames[own:]]
+    return next(iter(lines), ""), next(iter(calls), "")
+
+
+def _is_users(file: str) -> bool:
+    return file.startswith(f"{PACKAGE}examples/") or not (LIBRARY.search(file) or file.startswith(PACKAGE))
+
+
+def is_collective(file: str) -> bool:
+    """Return True if a thread that is blocked in this file waits for a collective."""
+    return file.endswith(COLLECTIVES)
+
+
+def is_in_torch(file: str) -> bool:
+    """Return True if this file belongs to torch."""
+    return "torch" in PurePath(file).parts

@@ -1,0 +1,298 @@
+"""Combine push arrivals (on this process's clock) and worker reports into statistics that show who delays whom."""
+
+import statistics
+import threading
+import time
+from collections.abc import Mapping, Sequence, Set
+from typing import Protocol
+
+from paceline.base.terminal import script_warnings
+from paceline.diagnosis.analysis.diagnosis import Diagnosis
+from paceline.diagnosis.analysis.same_batches import SameBatches
+from paceline.diagnosis.analysis.same_loss import STEPS, SameLoss
+from paceline.diagnosis.analysis.step_log import StepLog
+from paceline.diagnosis.analysis.step_matching import AverageMatching, LockstepMatching, MatchedStep, Roster
+from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
+from paceline.diagnosis.analysis.time_accounting import TimeAccounting
+from paceline.diagnosis.analysis.worker_memory import WorkerMemory
+from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, new_workers
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core.diagnosis.attribution import Lags, Round, Tally, by_arrival, by_wait
+from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting.finiteness import NONFINITE
+from paceline_core.status import Status, WorkerStatus
+
+ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodput.
+ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
+COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
+SAME_LOSS = "all workers have reported the same loss for %d steps: do they all read the same data? see paceline.shard"
+
+
+class History(Protocol):
+    """A recorder of curves, for the live page."""
+
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+        """Record a worker's steps and values."""
+
+    def updated(self, version: int, lags: Tally) -> None:
+        """Record the update count and the workers' cumulative lags."""
+
+
+class TrainingStatistics:
+    """The measurements of one training. They decide nothing.
+
+    The thread that orders an update records it, each report connection's thread records that worker's steps, and HTTP
+    threads call `status`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
+    """
+
+    def __init__(self, launch: Launch, instruments: Instruments, roster: Roster, history: History) -> None:
+        spec = launch.spec
+        self._launch = launch
+        self._in_ring = spec.ring
+        self._knobs = spec.knobs
+        self._metrics = instruments
+        self._roster = roster
+        self._history = history
+        self._lock = threading.Lock()
+        self.workers = new_workers(spec.world_size)
+        self.lags = Lags()
+        self._time = TimeAccounting(launch, instruments, self.workers.values(), self.lags, time.monotonic())
+        self._matching: LockstepMatching | AverageMatching = LockstepMatching(spec.world_size, roster)
+        if not self._knobs.waits_for_all:
+            local = self._knobs.local
+            self._matching = AverageMatching(spec.world_size, roster, 1 if local is None else local.steps)
+        self.diagnosis = Diagnosis(spec.world_size, self._knobs, instruments)
+        self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
+        self._advice = StrategyAdvice(spec.mode, self._knobs)
+        self._same_loss = SameLoss(spec.world_size)
+        self._same_batches = SameBatches(spec.world_size)
+        self._memory = WorkerMemory(instruments)
+        self.updated = 0.0  # When the last update was made (time.monotonic).
+        self.stepped = 0.0  # When a worker last reported a step.
+        self._last_round = 0.0
+        self._awaits_replacement = False  # The current round is waiting for a replacement.
+        folder = (launch.output or launch.report) if launch.ordinal == 0 else None
+        self._log = StepLog(folder, launch.in_place, spec.world_size, is_bounded=not launch.output)
+        for worker, step in self._log.reached.items():
+            self.workers[worker].resumed(step)
+        self.version = min(stats.step for stats in self.workers.values())  # The number of updates.
+        self.skipped_updates = 0
+        self._skipped_in_version = 0  # With servers, `version` passes a skipped update only with the next applied one.
+
+    @property
+    def applied_updates(self) -> int:
+        """Return the number of updates, without those that this process knows to be skipped."""
+        return max(0, self.version - self._skipped_in_version)
+
+    def absent(self, workers: Set[int]) -> None:
+        """Record the disconnected workers. One that all others wait for costs their time, and is not counted absent."""
+        with self._lock:
+            counted = workers & self._roster.left_out if self._knobs.waits_for_all else workers
+            self._time.absence.are_away(len(counted), time.monotonic())
+
+    def resumed(self) -> None:
+        """Record that the workers have been training since before this process started."""
+        with self._lock:
+            self._time.goodput.resumed()
+
+    def worker_resumed(self, worker: int, step: int) -> None:
+        """Record that a worker has resumed from a checkpoint at `step`."""
+        with self._lock:
+            self.workers[worker].resumed(step)
+
+    def reached(self, version: int) -> None:
+        """Record that the training has made at least `version` updates, including those before this process."""
+        with self._lock:
+            self.version = max(self.version, version)
+
+    def worker_replaced(self) -> None:
+        """Record a replacement, so that the time spent waiting for it does not count as any worker's lag."""
+        with self._lock:
+            self._awaits_replacement = True
+
+    def applied(self, version: int, delays: Mapping[int, int], arrivals: Mapping[int, float] | None) -> None:
+        """Record an update. `arrivals` has the pushes' arrival times (time.monotonic) if all workers took part."""
+        with self._lock:
+            self.version = version
+            self._skipped_in_version = self.skipped_updates
+            for worker, delay in delays.items():
+                self._count_applied(worker)
+                self._delayed(worker, delay)
+            if arrivals and len(arrivals) > 1:
+                if isinstance(self._matching, LockstepMatching):
+                    self._matching.arrived(version, arrivals)
+                now = max(arrivals.values())
+                before = self._last_round
+                self._last_round = now
+                if before:
+                    self._round(by_arrival(arrivals, before, now))
+            self._account(time.monotonic())
+
+    def skipped(self) -> None:
+        """Record an update that the servers skip, because its gradients are not finite."""
+        with self._lock:
+            self.skipped_updates += 1
+
+    def rejected(self, worker: int, reason: str, delay: int) -> None:
+        """Record a rejected push."""
+        with self._lock:
+            self.workers[worker].rejected[reason] += 1
+            self._metrics.add(metrics.REJECTED, 1, str(worker), reason)
+            self._delayed(worker, delay)
+            self._account(time.monotonic())
+
+    def report(
+        self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float], facts: WorkerFacts | None = None
+    ) -> None:
+        """Record a worker's steps since its last report. Raises OSError if the step log cannot be written."""
+        with self._lock:
+            self._log.write(worker, rows)
+            self.workers[worker].report(rows, reported, self._knobs.repeats)
+            self._metrics.set(metrics.LAST_SEEN, time.time(), str(worker))
+            if facts is not None:
+                self._memory.add(worker, facts)
+            if facts is not None and facts.repeats_batches:
+                self._same_loss.stop()
+            for row in rows:
+                self._metrics.observe(metrics.TRAINING_LATENCY, row.latency)
+                if self._same_loss.add(worker, row.step, row.loss):
+                    script_warnings.warn(SAME_LOSS, STEPS)
+                self._same_batches.add(worker, row.step, row.inputs)
+            matched = self._matching.add(worker, rows)
+            if rows:
+                self._steps_arrived(worker, matched)
+            is_export_due = self._export_due
+            self._export_due = False
+        self.diagnosis.add(worker, facts, matched)
+        if is_export_due:
+            self.diagnosis.export(time.time())
+        self._history.report(worker, rows, reported)
+
+    def memory_warnings(self) -> list[str]:
+        """Return the warnings about growing memory so far, one for each onset. Their texts do not change."""
+        with self._lock:
+            return list(self._memory.warnings)
+
+    def gathered(self) -> None:
+        """Record a completed collective call."""
+        with self._lock:
+            self._same_loss.averaged()
+
+    def end(self) -> None:
+        """Close the time accounting, when the training is over."""
+        with self._lock:
+            self._time.end(self.updated, time.monotonic())
+
+    def status(self, is_running: bool = True) -> Status:
+        """Return /status with its measured fields. Updates wait only while a few workers are copied."""
+        ranks = range(len(self.workers))
+        spec = self._launch.spec
+        status = Status(workers=(), training=self._launch.training, topology=str(spec.topology), strategy=spec.mode)
+        with self._lock:
+            status.version = self.version
+            status.applied_updates = self.applied_updates
+            status.skipped_updates = self.skipped_updates
+            recent_lags = self.lags.recent.copy()
+            all_lags = self.lags.whole.copy()
+            status.goodput = self._time.goodput.status()
+            lag = sum(self.lags.recent.lag.values())
+            copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
+        for first in ranks[COPIED_AT_ONCE::COPIED_AT_ONCE]:
+            time.sleep(0)  # Locks are not fair, so let a waiting update run.
+            with self._lock:
+                copies += [self._copy(worker, lag) for worker in ranks[first : first + COPIED_AT_ONCE]]
+        workers = {entry.worker: stats for entry, stats in copies}
+        self.diagnosis.fill(status, recent_lags, all_lags, time.time())
+        verdicts = self.diagnosis.of_workers(workers, status.findings)
+        for entry, stats in copies:
+            stats.fill(entry)
+            entry.verdicts, entry.cause = verdicts.get(entry.worker, ((), None))
+        status.workers = tuple(entry for entry, _ in copies)
+        status.advice = self._advice.current(workers, status.verdict is not None and is_running)
+        return status
+
+    def step_seconds(self) -> list[float]:
+        """Return the typical step time of each worker that has made a step."""
+        return [seconds for stats in self.workers.values() if (seconds := self._step_seconds(stats))]
+
+    def close(self) -> None:
+        """Flush and close the step log."""
+        self._log.close()
+
+    def _step_seconds(self, stats: WorkerStatistics) -> float | None:
+        with self._lock:
+            return stats.steps.wall()
+
+    def _steps_arrived(self, worker: int, matched: Sequence[MatchedStep]) -> None:
+        latest = self.workers[worker].steps.latency_mean_and_max()
+        for stat, value in zip(("mean", "max"), latest, strict=True):
+            self._metrics.set(metrics.WORKER_LATENCY, value, str(worker), stat)
+        for step in matched if self._in_ring else ():
+            self._ring(step)
+        self.stepped = time.monotonic()
+        if self._knobs.local is not None:  # With local steps, updates are rare.
+            self._account(self.stepped)
+
+    def _count_applied(self, worker: int) -> None:
+        self.workers[worker].applied += 1
+        self._metrics.add(metrics.APPLIED, 1, str(worker))
+
+    def _delayed(self, worker: int, delay: int) -> None:
+        smoothed = self.workers[worker].delayed(delay, contended=self._roster.all_train())
+        self._metrics.observe(metrics.DELAY, delay)
+        self._metrics.set(metrics.WORKER_DELAY, smoothed, str(worker))
+
+    def _round(self, round_: Round) -> None:
+        if self._awaits_replacement:
+            self._awaits_replacement = False
+            self._time.waited_for_replacement(round_.seconds)
+            return
+        self.lags.add(round_)
+        for worker, lag in round_.lags.items():
+            self._metrics.add(metrics.LAG, lag, str(worker))
+        self._metrics.add(metrics.LAST_ARRIVALS, 1, str(round_.last))
+        self._metrics.observe(metrics.ROUND, round_.seconds)
+        self._metrics.observe(metrics.SPREAD, round_.spread)
+
+    def _ring(self, step: MatchedStep) -> None:
+        """Count a step that all of a ring's workers have reported as an update."""
+        now = time.monotonic()
+        self.version = max(self.version, step.number)
+        self._metrics.set(metrics.VERSION, self.version)
+        if len(step.waits) > 1:
+            self._round(by_wait(step.waits, statistics.median(work.wall for work in step.work.values()), now))
+        self.skipped_updates += step.is_skipped
+        self._skipped_in_version = self.skipped_updates
+        for rank in step.waits:
+            if step.is_skipped:
+                self.workers[rank].rejected[NONFINITE] += 1
+            else:
+                self._count_applied(rank)
+        self._account(now)
+
+    def _account(self, now: float) -> None:
+        """Attribute the elapsed time and have the findings exported, at most once a second."""
+        self.updated = now
+        if now - self._time.accounted < ACCOUNT_SECONDS * max(1.0, len(self.workers) / ACCOUNT_WORKERS):
+            return
+        self._time.account(now)
+        if total := self._roster.total_steps():
+            self._metrics.set(metrics.PROGRESS, min(1.0, sum(stats.step for stats in self.workers.values()) / total))
+        self._history.updated(self.version, self.lags.whole)
+        self._memory.export(self._roster.is_training)
+        self._export_due = True
+
+    def _copy(self, worker: int, lag: float) -> tuple[WorkerStatus, WorkerStatistics]:
+        """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""
+        lags = self.lags.recent
+        entry = WorkerStatus(
+            worker=worker,
+            lag_seconds=lags.lag[worker] / lags.rounds if lags.rounds else None,
+            lag_share=min(1.0, lags.lag[worker] / lag) if lag > 0 else None,  # `lag` may be a round older.
+            last_arrivals=lags.last[worker],
+            memory=self._memory.latest.get(worker),
+        )
+        return entry, self.workers[worker].copy()

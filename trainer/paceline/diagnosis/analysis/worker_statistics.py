@@ -1,0 +1,173 @@
+"""Per-worker statistics: recent steps and the outcomes of its gradients."""
+
+import operator
+import statistics
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import repeat
+
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline_core.diagnosis import advice
+from paceline_core.diagnosis.attribution import PHASES
+from paceline_core.reporting.finiteness import NONFINITE
+from paceline_core.status import WorkerStatus
+
+# The most and fewest steps kept per worker, and the budget for all workers together.
+MAX_STEPS = 200
+MIN_STEPS = 20
+ALL_STEPS = 200_000
+MIN_STEPS_FOR_VERDICT = 5
+MAX_REPORTED = 100  # Values that a script may report.
+NAME_LENGTH = 100  # Maximum characters in a value's name.
+MORE = ("between_steps_seconds", "garbage_collection_seconds", "input_size", "samples_a_second")
+EWMA_WEIGHT = 0.1  # The weight of the newest sample in a worker's smoothed staleness.
+
+
+class RecentSteps:
+    """A worker's most recent steps, with running sums, because up to 10,000 workers are read every second."""
+
+    def __init__(self, limit: int) -> None:
+        self._steps: deque[tuple[float, ...]] = deque()  # Wall time, latency, each phase, then each of MORE.
+        self._limit = limit
+        self._sums = [0.0] * (2 + len(PHASES) + len(MORE))
+
+    def __len__(self) -> int:
+        return len(self._steps)
+
+    def copy(self) -> "RecentSteps":
+        """Return a copy that later steps do not change."""
+        other = RecentSteps(self._limit)
+        other._steps = self._steps.copy()
+        other._sums = self._sums.copy()
+        return other
+
+    def add(self, row: ReportedStep) -> None:
+        """Add a step, and forget the oldest one beyond the limit."""
+        step = (row.wall, row.latency, *map(row.phases.get, PHASES, repeat(0.0)))
+        step += (row.between, sum(row.paused.values()), row.size, row.samples)
+        self._steps.append(step)
+        self._sums = list(map(operator.add, self._sums, step))
+        if len(self._steps) > self._limit:
+            oldest = self._steps.popleft()
+            self._sums = list(map(operator.sub, self._sums, oldest))
+
+    def phases(self) -> dict[str, float]:
+        """Return the mean duration of each phase, in seconds."""
+        return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=False)} if self._steps else {}
+
+    def fill(self, entry: WorkerStatus) -> None:
+        """Set the means of MORE in a worker's entry. A count of 0 means that it was not measured."""
+        if not self._steps:
+            return
+        between, paused, size, samples = (max(0.0, total) / len(self) for total in self._sums[-len(MORE) :])
+        rate = samples * len(self) / self._sums[0] if self._sums[0] > 0 else 0.0
+        entry.between_steps_seconds = between
+        entry.garbage_collection_seconds = paused
+        entry.input_size = size or None
+        entry.samples_a_second = rate or None
+
+    def wall(self) -> float | None:
+        """Return the median wall time of a step."""
+        return statistics.median(s[0] for s in self._steps) if self._steps else None
+
+    def latency(self) -> float | None:
+        """Return the median gradient latency."""
+        return statistics.median(s[1] for s in self._steps) if self._steps else None
+
+    def split(self) -> list[tuple[float, float]]:
+        """Return each step's seconds of independent work, and its remaining seconds."""
+        return [advice.split(wall, dict(zip(PHASES, phases, strict=False))) for wall, _, *phases in self._steps]
+
+    def latency_mean_and_max(self) -> tuple[float, float]:
+        """Return the mean and maximum gradient latency."""
+        return self._sums[1] / len(self), max(s[1] for s in self._steps)
+
+    def data_share(self) -> float:
+        """Return the fraction of time spent waiting for data."""
+        return max(0.0, self._sums[2 + PHASES.index("data")]) / self._sums[0] if self._sums[0] > 0 else 0.0
+
+
+@dataclass
+class WorkerStatistics:
+    """The statistics of one worker."""
+
+    steps: RecentSteps
+    step: int = 0  # The script's step count, without repeated steps.
+    repeated: int = 0
+    loss: float | None = None
+    staleness: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
+    # Staleness while all workers were training.
+    contended: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
+    smoothed: float | None = None  # Smoothed staleness.
+    applied: int = 0
+    rejected: Counter[str] = field(default_factory=Counter)
+    reported: dict[str, float] = field(default_factory=dict)
+
+    def copy(self) -> "WorkerStatistics":
+        """Return a copy that can be read without the owner's lock."""
+        return replace(
+            self,
+            steps=self.steps.copy(),
+            staleness=self.staleness.copy(),
+            contended=self.contended.copy(),
+            rejected=self.rejected.copy(),
+            reported=self.reported.copy(),
+        )
+
+    def delayed(self, delay: int, contended: bool) -> float:
+        """Record a gradient's staleness and return the smoothed value."""
+        self.staleness.append(delay)
+        if contended:
+            self.contended.append(delay)
+        before = float(delay) if self.smoothed is None else self.smoothed
+        self.smoothed = before + EWMA_WEIGHT * (delay - before)
+        return self.smoothed
+
+    def resumed(self, step: int) -> None:
+        """Record that the worker has made at least this many steps."""
+        self.step = max(self.step, step)
+
+    def report(self, rows: Iterable[ReportedStep], reported: Mapping[str, float], repeats: bool) -> None:
+        """Record the steps since the last report. If `repeats` is True, a rejected step is repeated and counts once."""
+        for row in rows:
+            self.steps.add(row)
+            if row.step <= self.repeated:
+                self.repeated = 0  # A replacement has started.
+            self.repeated += repeats and not row.accepted and row.reason != NONFINITE
+            self.step = row.step - self.repeated
+            # A script may report its loss only occasionally.
+            self.loss = self.loss if row.loss is None else float(row.loss)
+        for name, value in reported.items():
+            if len(self.reported) < MAX_REPORTED or name in self.reported:
+                self.reported[str(name)[:NAME_LENGTH]] = float(value)
+
+    def fill(self, entry: WorkerStatus) -> None:
+        """Set the fields of the worker's entry in /status that follow from its own statistics."""
+        entry.step = self.step
+        entry.loss = self.loss
+        entry.step_seconds = self.steps.wall()
+        entry.latency_seconds = self.steps.latency()
+        entry.staleness = mean(self.staleness)
+        entry.applied = self.applied
+        entry.rejected = self.rejected.total()
+        entry.rejected_by_reason = dict(self.rejected)
+        entry.phases = self.steps.phases()
+        entry.reported = dict(self.reported)
+        self.steps.fill(entry)
+
+    def phases(self) -> dict[str, float]:
+        """Return the mean duration of each phase, or nothing while there are too few steps for a verdict."""
+        return self.steps.phases() if len(self.steps) >= MIN_STEPS_FOR_VERDICT else {}
+
+
+def new_workers(count: int) -> dict[int, WorkerStatistics]:
+    """Return statistics for workers 0 to count - 1. The more workers, the fewer steps are kept for each."""
+    limit = max(MIN_STEPS, min(MAX_STEPS, ALL_STEPS // count))
+    return {w: WorkerStatistics(RecentSteps(limit)) for w in range(count)}
+
+
+def mean(values: Iterable[float]) -> float | None:
+    """Return the mean, or None if there are no values."""
+    samples = list(values)
+    return statistics.fmean(samples) if samples else None

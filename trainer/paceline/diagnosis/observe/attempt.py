@@ -1,0 +1,246 @@
+"""One observer's work on one attempt. Each exports its own ranks' metrics, and that of the lowest rank analyzes all."""
+
+import shlex
+import shutil
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable, printable_lines
+from paceline.diagnosis.observe import outcome, rank_logs
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_statistics import JobStatistics
+from paceline.diagnosis.observe.publisher import FORMAT, Publisher, reset
+from paceline.diagnosis.observe.rank_logs import LogName, LogReader, Record
+from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.reports import code_profile
+from paceline.diagnosis.reports.sources.observed_run import spec_of
+from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT, STATUS
+from paceline.diagnosis.stalls import stacks
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline.version import __version__
+from paceline_core.errors import SpecError
+from paceline_core.lifecycle.launch import Launch, Role
+from paceline_core.reporting import metric_series
+from paceline_core.reporting.number_ranges import worker_names
+
+ANALYSIS = "analysis-"  # The start of the name of each analysis's folder.
+GRACE_SECONDS = 10.0  # How long the analysis waits for the logs of all ranks to appear.
+MAX_WARNINGS = 10
+LONGEST = 2000  # Characters of a message, and lines of stacks.
+
+
+def say(text: str) -> None:
+    """Print a message beside the job's own output."""
+    standard_streams.say(f"paceline: {printable(text, LONGEST)}")
+
+
+def result_of(settings: Settings, attempt: int, started: float) -> dict[str, Any]:
+    """Return the fields of a result that need no measurements."""
+    return {
+        "training": settings.name,
+        "observed_attempt": attempt,
+        "started": datetime.fromtimestamp(started, UTC).isoformat(timespec="seconds"),
+        "duration_seconds": round(time.time() - started, 3),
+        "reported": {},
+        "weights_sha256": None,
+        "folder": settings.folder,
+    }
+
+
+class Attempt:
+    """One start of the job's processes, as an observer sees it. `started` is Unix time, and `now` time.monotonic."""
+
+    def __init__(self, settings: Settings, number: int, world_size: int, started: float, now: float) -> None:
+        self.number = number
+        self.job: JobStatistics | None = None  # Set while this observer analyzes.
+        self._settings = settings
+        self._folder = Path(settings.folder, rank_logs.ATTEMPTS, str(number))
+        self._started = started
+        self.world_size = world_size
+        self.may_grow = rank_logs.claim(self._folder, 0, settings.observer).is_symlink()  # It has no process group.
+        spec = spec_of(world_size, is_independent=self.may_grow and world_size > 1)
+        self._launch = Launch(Role.COORDINATOR, 0, settings.name, "", spec, (), started=started)
+        self.metrics = metrics.of_worker(settings.name, 0, metric_series.level(self._launch.spec))
+        self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
+        self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
+        self._readers: dict[int, LogReader] = {}
+        self.observers: dict[int, str] = {}  # Of the ranks that have a log.
+        self._unreadable = set[int]()
+        self._damaged = set[LogName]()
+        self._warnings: list[str] = []
+
+    def has_ended(self, commands: Mapping[str, CommandEnd]) -> bool:
+        """Return True if no further record is needed. Only a failed rank's command knows whether it was stopped."""
+        if self.job is None:
+            return True
+        finished = {rank for rank, end in self.job.ended.items() if not end.code}
+        return all(self.observers[rank] in commands for rank in self._readers.keys() - finished)
+
+    def conclude(self, commands: Mapping[str, CommandEnd]) -> dict[str, Any]:
+        """Return the outcome and its explanation, as far as this observer knows the ranks."""
+        if (job := self.job) is None:
+            return outcome.conclude({}, self.observers, commands)
+        job.find_stall(time.monotonic(), self.observers, commands)
+        stall = job.stall.explanation if job.stall else None
+        return outcome.conclude(job.processes(job.reports(self.observers, commands)), self.observers, commands, stall)
+
+    @property
+    def has_steps(self) -> bool:
+        """Return True if this observer has analyzed any step."""
+        return self.job is not None and self.job.measured.version > 0
+
+    def read(self, now: float, is_ending: bool = False) -> bool:
+        """Read some of the new records, and return True if there are more. Raises OSError."""
+        if self._waits_until is None and self.job is None and self._settings.metrics_port is None:
+            return False  # This spares the shared file system.
+        oldest, others = rank_logs.list_logs(self._folder)
+        logs = self._choose(oldest)
+        if max(logs, default=0) >= self.world_size:  # A process has just joined, and a larger Attempt takes over.
+            return True
+        self.observers = {rank: name.observer for rank, name in logs.items()}
+        leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
+        if self._waits_until is not None:
+            if len(logs) < self._launch.world_size and now < self._waits_until and not is_ending:
+                return False
+            self._waits_until = None
+            if leads:
+                self._start_analysis()
+        if self.job is not None and not leads:  # A lower rank's log has appeared late.
+            self.metrics.registry.unregister(self.job.metrics)
+            self._publisher.close()
+            self.job = None
+        self._readers = {
+            rank: self._readers.get(rank) or LogReader(self._folder, name)
+            for rank, name in logs.items()
+            if name not in self._damaged and (self.job or self._exports(name))
+        }
+        if self.job is not None:
+            self.job.expect(self._readers.keys() - self._unreadable, now)
+            foreign = [file for file in others if not file.startswith((ANALYSIS, "."))]
+            for file in (*foreign, *(name.segment(oldest[name]) for name in oldest.keys() - logs.values())):
+                self._warn(f"{self._folder / file} is ignored: it is not a log of this job, which needs its own folder")
+        for reader in self._readers.values():
+            self._read(reader, oldest.get(reader.name, 0), now)
+        return any(reader.has_more for reader in self._readers.values())
+
+    def publish(self, now: float, commands: Mapping[str, CommandEnd]) -> None:
+        """Announce a stall, and write the current state to the folder."""
+        if (job := self.job) is None:
+            return
+        before = job.stall
+        job.find_stall(now, self.observers, commands)
+        if job.stall and job.stall.differs_from(before):
+            standard_streams.say(f"paceline: {printable_lines(job.stall.log_text(), LONGEST)}")
+        elif before and not job.stall:
+            say("the stall is over")
+        for warning in job.measured.memory_warnings():
+            self._warn(warning)
+        self._publisher.publish(self._files(job, is_finished=False))
+
+    def finish(self, conclusion: Mapping[str, Any], exit_code: int | None) -> dict[str, Any] | None:
+        """Write and return the result, if this observer analyzes."""
+        if (job := self.job) is None:
+            return None
+        for reader in self._readers.values():
+            if reader.is_cut:
+                self._warn(f"{reader.path} ends within a record, so that rank's last steps are missing")
+        if exit_code == 0 and (running := sorted(self._readers.keys() - job.ended.keys())):
+            self._warn(f"{worker_names(running)} reported no end, so the last steps may be missing")
+        if exit_code == 0 and not self.has_steps:
+            self._warn("no step was measured, because no torch.optim optimizer updated the DDP model's own parameters")
+        job.measured.end()
+        files = self._files(job, is_finished=True)
+        status = files[STATUS]
+        same = ("topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
+        result: dict[str, Any] = {name: status[name] for name in same} | {
+            **conclusion,
+            "exit_code": exit_code,
+            **result_of(self._settings, self.number, self._started),
+            "account": status["account"],
+            "findings": list(status["overall_findings"]),
+            "verdict": status["overall_verdict"],
+            "warnings": files[OBSERVED]["notices"],
+        }
+        self._publisher.publish(files | {RESULT: result})
+        self._publisher.close()
+        return result
+
+    def discard(self) -> None:
+        """Remove what this analysis has written."""
+        if self.job is not None:
+            self._publisher.close()
+            reset(Path(self._settings.folder))
+            shutil.rmtree(self._folder / (ANALYSIS + self._settings.observer), ignore_errors=True)
+
+    def _choose(self, logs: Mapping[LogName, int]) -> dict[int, LogName]:
+        """Return one log for each rank. This observer's own come before those of another job in the same folder."""
+        if self.may_grow:
+            return {name.rank: name for name in logs if name.observer == self._settings.observer}
+        ordered = sorted(logs, key=lambda name: (name.observer == self._settings.observer, name))
+        return {name.rank: name for name in ordered if name.world_size == self._launch.world_size}
+
+    def _exports(self, name: LogName) -> bool:
+        return self._settings.metrics_port is not None and name.observer == self._settings.observer
+
+    def _start_analysis(self) -> None:
+        settings = self._settings
+        self.job = JobStatistics(self._launch, settings.stall_seconds)
+        self.metrics.registry.register(self.job.metrics)
+        self._publisher = Publisher(Path(settings.folder), self._folder / (ANALYSIS + settings.observer), self._warn)
+        size = "" if self._launch.spec.ring else f" with {self.world_size} processes"
+        say(f"observing attempt {self.number}{size}; to watch it: paceline top {shlex.quote(settings.folder)}")
+
+    def _read(self, reader: LogReader, oldest: int, now: float) -> None:
+        rank = reader.name.rank
+        try:
+            records = reader.read(oldest)
+        except SpecError as error:
+            self._damaged.add(reader.name)
+            self._warn(f"{error}; that rank is left out")
+            return
+        except OSError as error:
+            self._unreadable.add(rank)
+            self._warn(f"a log in {self._folder} could not be read, and is tried again: {error.strerror}")
+            return
+        self._unreadable.discard(rank)
+        if reader.has_skipped:
+            self._warn("some steps are left out, because the ranks wrote them faster than they were analyzed")
+        for each in records:
+            record = msgspec.structs.replace(each, steps=[step.sanitized() for step in each.steps])
+            if self._exports(reader.name):
+                self._export(rank, record)
+            if self.job is not None:
+                self.job.add(rank, record, now)
+                self._publisher.add_steps(rank, record.steps)
+
+    def _export(self, rank: int, record: Record) -> None:
+        if rank not in self._own:
+            self._own[rank] = self.metrics.labeled(self._settings.name, str(rank))
+        instruments = self._own[rank]
+        metrics.count_steps(instruments, record.steps)
+        instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
+        if record.worker is not None and record.software is not None:
+            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.worker.node)))
+            if record.worker.throttled is not None:
+                instruments.set(metrics.THROTTLED, record.worker.throttled)
+
+    def _files(self, job: JobStatistics, is_finished: bool) -> dict[str, Any]:
+        idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})
+        notices = [*job.notices(), *self._warnings]
+        return {
+            STATUS: job.status(is_finished).to_json(),
+            code_profile.FILE: {"views": job.measured.diagnosis.code_profile()},
+            OBSERVED: FORMAT | {"program": self._settings.program, "notices": notices, "stacks": idle},
+        }
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings and len(self._warnings) < MAX_WARNINGS:
+            self._warnings.append(text)
+            say(text)

@@ -1,0 +1,175 @@
+"""Feed the ranks' records to the statistics that `paceline run` uses, and say which ranks are missing or hang."""
+
+import statistics
+from collections.abc import Mapping, Set
+from dataclasses import replace
+
+import msgspec
+
+from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
+from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.stalls import stacks, verdict
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline.diagnosis.stalls.verdict import Stall
+from paceline.diagnosis.telemetry import metrics
+from paceline_core.failures import stalls
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import End
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting import metric_series
+from paceline_core.reporting.number_ranges import worker_names
+from paceline_core.status import Status
+
+SILENT_SECONDS = 60.0  # The others are analyzed without a rank that has written nothing for this long.
+QUIET_SECONDS = 10.0  # A rank writes several records in this time, and one that fails has exited after it.
+MIN_QUIET_SECONDS = 3.0  # More than the time between two records.
+MISSING = (
+    "there are no measurements of {missing}, so this covers {present} of {size} ranks, and waiting for the others "
+    "counts as communication; if they run on other machines, give all the same --run-dir on a shared file system"
+)
+
+
+class JobStatistics:
+    """The statistics of one attempt, whose `Roster` it is too. Times are from time.monotonic."""
+
+    def __init__(self, launch: Launch, stall_seconds: float) -> None:
+        self.metrics = metrics.of_server(launch.training, 0, metric_series.level(launch.spec))
+        self.left_out = set[int]()
+        self.ended: dict[int, End] = {}
+        self.idle: dict[int, IdleReport] = {}
+        self.stall: Stall | None = None
+        self._launch = launch
+        self._stall_seconds = stall_seconds
+        self._missing = set[int]()
+        self._heard: dict[int, float] = {}  # When each running rank's latest record was read.
+        self._last_heard: dict[int, float] = {}  # The same for all ranks.
+        self._idle_at: dict[int, float] = {}
+        self._nodes: dict[int, str | None] = {}
+        self._is_silent = False  # No log grows.
+        self._history = StepHistory(launch.world_size)
+        self.measured = TrainingStatistics(launch, self.metrics, self, self._history)
+
+    def is_training(self, worker: int) -> bool:
+        """Return True if the rank's log is growing."""
+        return worker not in self.left_out and worker not in self.ended
+
+    def all_train(self) -> bool:
+        """Return True if every rank's log is growing."""
+        return not (self.left_out or self.ended)
+
+    def total_steps(self) -> None:
+        """Return None, because the script does not declare its steps."""
+
+    def expect(self, ranks: Set[int], now: float) -> None:
+        """Set the ranks that have a readable log."""
+        self._heard = {rank: self._heard.get(rank, now) for rank in ranks - self.ended.keys()}
+        self._missing = set(range(self._launch.world_size)) - ranks
+        latest = max(self._heard.values(), default=now)
+        self.left_out = self._missing | {rank for rank, at in self._heard.items() if latest - at > SILENT_SECONDS}
+        self.metrics.set(metrics.CONNECTED, len(self._heard.keys() - self.left_out))
+
+    def add(self, rank: int, record: Record, now: float) -> None:
+        """Add a rank's record."""
+        self._heard[rank] = now
+        # The exception that ends a wait looks like progress at first.
+        if record.steps or now > self._idle_at.get(rank, now) + QUIET_SECONDS:
+            self.idle.pop(rank, None)
+        if record.is_last:
+            self.ended[rank] = record.end or End(0)
+            del self._heard[rank]
+            if record.end is None:
+                self.idle.pop(rank, None)
+        elif record.idle is not None:
+            self.idle[rank] = msgspec.structs.replace(record.idle, stacks=stacks.read(record.idle.stacks))
+            self._idle_at[rank] = now
+        self._last_heard[rank] = now
+        if record.worker is not None:
+            self._nodes[rank] = record.worker.node
+        if record.samples is not None:
+            self.measured.diagnosis.add_samples(rank, record.samples.samples())
+        facts = None if record.worker is None else replace(record.worker.facts(), is_observed=True)
+        self.measured.report(rank, record.steps, {}, facts)
+        for _ in () if self._launch.spec.ring else record.steps:  # Each step of an independent process is an update.
+            self.measured.applied(self.measured.version + 1, {rank: 0}, None)
+
+    def processes(self, reports: Mapping[int, IdleReport]) -> dict[int, Process]:
+        """Return the last known state of each rank."""
+        return {
+            each.worker: Process(
+                each.worker,
+                self._nodes.get(each.worker),
+                each.step if each.step or each.worker in self.ended else None,
+                reports[each.worker].position() if each.worker in reports else None,
+                self.ended.get(each.worker),
+                each.memory,
+            )
+            for each in self.measured.status(is_running=False).workers
+        }
+
+    def reports(self, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> dict[int, IdleReport]:
+        """Return the idle ranks' reports, and one for each rank that fell silent when the others began to wait.
+
+        A launcher stops its ranks at the first failure, so their silence after that means nothing.
+        """
+        heard = self._last_heard
+        latest = max(heard.values(), default=0.0)
+        failed = [rank for rank, end in self.ended.items() if end.code]
+        failed += [rank for each in commands.values() for rank, end in each.ranks.items() if not end.is_stopped]
+        last_ranks = {observers.get(rank): rank for rank in sorted(heard, key=heard.__getitem__)}
+        failed += [last_ranks[name] for name, each in commands.items() if each.exit_code and name in last_ranks]
+        first_end = min((heard[rank] for rank in failed if rank in heard), default=latest)
+        quiet = min(max(self._stall_seconds, MIN_QUIET_SECONDS), QUIET_SECONDS)
+        waited = max((report.seconds for report in self.idle.values()), default=0.0)
+        silent = {
+            rank: IdleReport(latest - at, latest - at, (), None, frozen=True)
+            for rank, at in self._heard.items()
+            if first_end - at > quiet and latest - at < waited + SILENT_SECONDS
+        }
+        return self.idle | {rank: each for rank, each in silent.items() if not self._has_waited(rank)}
+
+    def _has_waited(self, rank: int) -> bool:
+        return rank in self.idle and bool(self.idle[rank].waiting)
+
+    def find_stall(self, now: float, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> None:
+        """Update `stall`. One that has been found stands until a rank makes progress again."""
+        self._is_silent = now - max(self._heard.values(), default=now) > SILENT_SECONDS
+        reports = self.reports(observers, commands)
+        has_failure = any(end.code for end in self.ended.values()) or any(each.exit_code for each in commands.values())
+        if self.stall is not None and has_failure:
+            return
+        self.stall = None
+        running = {rank for rank in self._heard if observers.get(rank) not in commands}
+        if reports and reports.keys() >= running - self.left_out:
+            limit = max(self._stall_seconds, stalls.STEPS * statistics.median(self.measured.step_seconds() or [0.0]))
+            workers = outcome.with_ends(self.processes(reports), observers, commands)
+            self.stall = verdict.find(list(workers.values()), reports, limit, is_at_rest=True)
+
+    def notices(self) -> list[str]:
+        """Return sentences about the ranks that the statistics lack."""
+        notices = []
+        size = self._launch.world_size
+        if not self._launch.spec.ring:
+            notices.append(f"{size} processes trained without a process group, and are shown as asynchronous workers")
+        if self._missing:
+            missing = worker_names(sorted(self._missing))
+            notices.append(MISSING.format(missing=missing, present=size - len(self._missing), size=size))
+        if silent := set(self._heard) if self._is_silent else self.left_out - self._missing:
+            notices.append(f"the measurements of {worker_names(sorted(silent))} have stopped")
+        return notices
+
+    def status(self, is_finished: bool) -> Status:
+        """Return /status with the fields that an observed job has."""
+        status = self.measured.status(is_running=False)
+        states = dict.fromkeys(self.left_out, "lost") | dict.fromkeys(self._missing, "waiting")
+        states |= dict.fromkeys(self.ended, "finished")
+        for entry in status.workers:
+            entry.state = states.get(entry.worker, "training")
+            entry.done = entry.worker in self.ended
+        status.updates_a_second = self._history.updates_a_second
+        status.finished = is_finished
+        status.missing = tuple(sorted(self._missing))
+        status.stall = self.stall.status() if self.stall else None
+        return status

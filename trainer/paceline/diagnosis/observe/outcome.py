@@ -1,0 +1,68 @@
+"""Combine what the ranks and their observers have recorded into the outcome of a job. Pure."""
+
+import signal
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any
+
+from paceline.diagnosis.observe.ends import CommandEnd, merged
+from paceline_core.failures.explanation import explain
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import Cause, End, Explanation
+
+
+def conclude(
+    ranks: Mapping[int, Process],
+    observers: Mapping[int, str],
+    commands: Mapping[str, CommandEnd],
+    stall: Explanation | None = None,
+) -> dict[str, Any]:
+    """Return the fields `result` and `explanation`. `observers` are those of the ranks that have a log."""
+    processes = sorted(with_ends(ranks, observers, commands).values(), key=_order)
+    failed = [each for each in processes if each.has_failed]
+    if any(each.is_interrupted for each in commands.values()) and all(each.may_be_victim for each in failed):
+        return {"result": "Interrupted", "explanation": stall and asdict(stall)}
+    codes = [each.exit_code for each in commands.values() if each.exit_code]
+    if not (failed or codes):
+        return {"result": "Succeeded", "explanation": None}
+    found = explain(processes, stall if stall and stall.cause in (Cause.HANG, Cause.MISMATCH) else None)
+    if found.cause == Cause.UNKNOWN and not failed:
+        found = replace(found, message=f"the command exited with code {codes[0]}; {found.message}")
+    return {"result": "Failed", "explanation": asdict(found)}
+
+
+def with_ends(
+    ranks: Mapping[int, Process], observers: Mapping[int, str], commands: Mapping[str, CommandEnd]
+) -> dict[int, Process]:
+    """Return the ranks' states with what their observers know about their ends."""
+    processes = dict(ranks)
+    logged = defaultdict[str, set[int]](set)
+    for rank, observer in observers.items():
+        logged[observer].add(rank)
+    for observer, command in commands.items():
+        own = logged[observer] | (command.ranks.keys() - observers.keys())
+        for rank in own:
+            process = (
+                ranks.get(rank, Process(rank, command.node)) if rank in observers else Process(rank, command.node, 0)
+            )
+            processes[rank] = replace(process, end=_end(process.end, command.ranks.get(rank), command, len(own) == 1))
+    return processes
+
+
+def _end(own: End | None, noted: End | None, command: CommandEnd, is_alone: bool) -> End:
+    if command.is_interrupted:
+        return End(is_stopped=True)
+    if not command.exit_code:  # The command has handled any error.
+        return End(0)
+    if is_alone and 128 < command.exit_code < 128 + signal.NSIG:
+        return merged(own, End(128 - command.exit_code))
+    if is_alone or noted is not None:
+        return merged(own, noted or End(command.exit_code))
+    return own or End(is_stopped=any(not each.error for each in command.ranks.values()))
+
+
+def _order(process: Process) -> tuple[bool, bool, int, int]:
+    """Order failures without a clock. Another failure rarely causes a signal, and often a bare exit code."""
+    end = process.end or End()
+    return (end.code or 0) >= 0, not end.error, process.step or 0, process.rank or 0

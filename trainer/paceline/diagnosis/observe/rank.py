@@ -1,0 +1,163 @@
+"""The part of `paceline observe` that runs inside a training process."""
+
+import atexit
+import logging
+import multiprocessing.util
+import os
+import platform
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from paceline.base._torch import device as devices
+from paceline.base._torch.exit_code import Exits
+from paceline.diagnosis._torch import flight_recorder
+from paceline.diagnosis.observe import rank_logs
+from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogName, LogWriter, Record
+from paceline.diagnosis.observe.settings import VARIABLE, Settings
+from paceline.diagnosis.probe import failure
+from paceline.diagnosis.probe.machine_state import MachineState
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.script_hooks import ScriptHooks, TrainedModel
+from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_record import StepRecords
+from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.diagnosis.stalls.idle_watch import IdleWatch, thread_to_show
+from paceline_core.diagnosis import samples
+from paceline_core.failures.states import End
+
+# The longest waits of the training thread for the folder: when torch is imported, and at exit.
+START_SECONDS = 0.5
+EXIT_SECONDS = 3.0
+BACKLOG_SECONDS = 60.0  # Steps are kept for this long while the folder hangs.
+IDLE_SECONDS = 10.0  # A rank without progress writes its stacks from then on.
+NOT_MEASURED = "paceline: rank %d continues without being measured, because %s cannot be written: %s"
+log = logging.getLogger("paceline")
+
+
+class ObservedRank:
+    """One process that has imported torch. It becomes a rank once it trains, and so may any of its forks before that.
+
+    The training thread only queues steps. All access to the folder is in other threads, because it may hang.
+    """
+
+    def __init__(self) -> None:
+        self._settings = Settings.from_environment(os.environ)
+        self._folder = Path(self._settings.folder)
+        self._previous_attempt = 0
+        self._listing = threading.Thread(target=self._list_attempts, name="attempts", daemon=True)
+        self._listing.start()
+        self._listing.join(START_SECONDS)
+        neighbours = os.environ.get("LOCAL_WORLD_SIZE", "")
+        self.machine = MachineState(platform.node(), max(1, int(neighbours)) if neighbours.isdigit() else 1)
+        self._telemetry = WorkerTelemetry.on(self.machine, (), self._settings.samples_stacks)
+        self._steps = 0
+        self._optimizer_calls = 0
+        self._queues_until = 0.0
+        self._is_ending = threading.Event()
+        self._failure: End | None = None
+        self.observe_ddp = ScriptHooks(self._telemetry, self).observe_ddp
+
+    def started(self, model: TrainedModel, observer: Observer) -> Waiting:
+        """Start the log."""
+        in_group = dist.is_available() and dist.is_initialized()
+        rank, world_size = (dist.get_rank(), dist.get_world_size()) if in_group else (0, 1)
+        if world_size > 1:
+            os.environ.pop(VARIABLE, None)  # Its children, such as loaders, are not ranks.
+        if world_size == 1 or model.wrapper is None or dist.get_world_size(model.wrapper.process_group) != world_size:
+            observer.inputs.stop()  # Workers that hold different parts of a model may share their batches.
+        telemetry = replace(self._telemetry, sample_limit=samples.limit_for(world_size))
+        self._observer = observer
+        self._reporter = telemetry.reporter(observer.device, 0, None)
+        self._records = StepRecords(telemetry, self._reporter, observer)
+        self._queues_until = time.perf_counter() + BACKLOG_SECONDS
+        backend = dist.get_backend() if in_group else ""
+        self._software = devices.name(observer.device), str(backend), str(torch.__version__)
+        arguments = LogName(rank, world_size, self._settings.observer), threading.get_ident()
+        writer = threading.Thread(target=self._write, args=arguments, name="observe", daemon=True)
+        writer.start()
+        # A process that multiprocessing has forked skips atexit. A finalizer runs once, and only in this process.
+        atexit.register(multiprocessing.util.Finalize(None, self._end, (writer, Exits()), exitpriority=0))
+        return Waiting(observer)
+
+    def step_begins(self, optimizer: torch.optim.Optimizer, counts: bool) -> None:
+        """Count any optimizer's step as progress."""
+        del optimizer, counts
+        self._optimizer_calls += 1
+
+    def step_ended(self) -> None:
+        """Queue a step, unless the log is not being written."""
+        now = time.perf_counter()
+        self._steps += 1
+        if now > self._queues_until:
+            self._records.replayed(self._steps)
+            return
+        latency = now - (self._observer.clock.last_gradient or now)
+        self._records.finish(self._steps, LastStep(self._steps, 0, True, ""), latency, (0, 0))
+
+    def _list_attempts(self) -> None:
+        with suppress(OSError):  # Writing then fails too, with a warning.
+            self._previous_attempt = max(rank_logs.attempts(self._folder), default=0)
+
+    def _write(self, name: LogName, training_thread: int) -> None:
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
+            self._listing.join()
+            with devices.beside_captures():
+                self._write_until_exit(name, training_thread)
+        except Exception as error:
+            log.warning(NOT_MEASURED, name.rank, self._folder, getattr(error, "strerror", None) or repr(error))
+        finally:
+            self._queues_until = 0.0
+            self._telemetry.sampler.stop()
+
+    def _write_until_exit(self, name: LogName, training_thread: int) -> None:
+        """Write a record in each period. An error of the folder may pass."""
+        seconds = min(IDLE_SECONDS, self._settings.stall_seconds / 2)
+        watch = IdleWatch(self._observer.clock, self._telemetry.sampler.loaders, platform.node(), seconds)
+        place = (self._previous_attempt, name) if name.world_size > 1 else None
+        writer = None
+        has_warned = is_last = False
+        while True:
+            try:
+                place = place or rank_logs.join_others(self._folder, name.observer)
+                writer = writer or LogWriter(self._folder, *place)
+                writer.append(self._take(watch, training_thread, is_last))
+                self._queues_until = time.perf_counter() + BACKLOG_SECONDS
+            except OSError as error:
+                if not has_warned:
+                    log.warning(NOT_MEASURED, name.rank, self._folder, f"{error.strerror}; it keeps trying")
+                has_warned = True
+            if is_last:
+                return
+            is_last = self._is_ending.wait(self._reporter.period)
+
+    def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
+        steps, _ = self._reporter.take(everything=True)
+        worker, sampled = self._reporter.take_details(is_last)
+        other_work = self._optimizer_calls, self._observer.clock.last_evaluation
+        _, idle = watch.poll(thread_to_show(training_thread), True, other_work)
+        yield Record(steps[:RECORD_STEPS], worker, sampled, idle, self._software if worker else None)
+        for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
+            yield Record(steps[first : first + RECORD_STEPS])
+        if is_last:
+            end = self._failure
+            if end is not None and end.is_victim:
+                end = replace(end, traffic=flight_recorder.read())
+            yield Record(is_last=True, end=end)
+
+    def _end(self, writer: threading.Thread, exits: Exits) -> None:
+        with suppress(Exception):  # The error's __str__ may fail.
+            if (error := getattr(sys, "last_value", None) or exits.failed()) is not None:
+                self._failure = failure.end_of(error)
+        self._is_ending.set()
+        writer.join(EXIT_SECONDS)

@@ -1,0 +1,200 @@
+"""The logs to which ranks append their measurements: `attempts/N/rank-R-of-W.OBSERVER.SEGMENT.jsonl`.
+
+Ranks agree on the attempt's number without a message or a clock. Each reads the highest number before its rendezvous,
+and creates the next one only after it, when all others have read too.
+
+Processes without a process group share an attempt if they train at the same time. Each takes the next rank R with a
+link `.process-R.OBSERVER` to its process ID, and names its log as the last of R + 1.
+"""
+
+import os
+import re
+from collections import deque
+from collections.abc import Iterable
+from itertools import count, takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from paceline.base.files import bounded_reading, private_writing
+from paceline.base.transport.messages import Message
+from paceline.diagnosis.records.reported_samples import ReportedSamples
+from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core.errors import SpecError
+from paceline_core.failures.states import End
+
+ATTEMPTS = "attempts"
+SEGMENT_BYTES = 4 << 20  # A segment ends with the record that reaches this size. A rank keeps its two newest.
+RECORD_BYTES = 4 << 20  # More than the largest record.
+RECORD_STEPS = 100
+READ_BYTES = 32 << 10  # From one log at a time, so that no rank gets far ahead of the others in the analysis.
+SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{1,9})\.jsonl")
+
+
+class Record(Message, frozen=True):
+    """One line of a log. Even an empty one shows that its rank is alive."""
+
+    steps: list[ReportedStep] = msgspec.field(default_factory=list)
+    worker: ReportedWorker | None = None
+    samples: ReportedSamples | None = None
+    idle: IdleReport | None = None
+    software: tuple[str, str, str] | None = None  # The device's name, the collective backend and torch's version.
+    is_last: bool = False
+    end: End | None = None  # In the last record of a rank that fails.
+
+
+DECODER = msgspec.json.Decoder(Record)
+
+
+class LogName(NamedTuple):
+    """The identity of one process's log."""
+
+    rank: int
+    world_size: int
+    observer: str
+
+    def segment(self, number: int) -> str:
+        """Return the file name of a segment."""
+        return f"rank-{self.rank}-of-{self.world_size}.{self.observer}.{number}.jsonl"
+
+
+def attempts(folder: Path) -> list[int]:
+    """Return the numbers of a run folder's attempts, in ascending order. Raises OSError."""
+    try:
+        return sorted(int(name) for name in os.listdir(folder / ATTEMPTS) if re.fullmatch("[1-9][0-9]{0,8}", name))
+    except FileNotFoundError:
+        return []
+
+
+def list_logs(attempt: Path) -> tuple[dict[LogName, int], list[str]]:
+    """Return each log's oldest segment, and the names of the other files. Raises OSError."""
+    logs: dict[LogName, int] = {}
+    others = []
+    for file in os.listdir(attempt):
+        if (match := SEGMENT.fullmatch(file)) and int(match[1]) < int(match[2]):
+            name = LogName(int(match[1]), int(match[2]), match[3])
+            logs[name] = min(int(match[4]), logs.get(name, int(match[4])))
+        else:
+            others.append(file)
+    return logs, others
+
+
+def claim(attempt: Path, rank: int, observer: str) -> Path:
+    """Return the link with which a process without a group takes a rank."""
+    return attempt / f".process-{rank}.{observer}"
+
+
+def join_others(folder: Path, observer: str) -> tuple[int, LogName]:
+    """Return the previous attempt and the log's name for a process without a group. Raises OSError."""
+    (folder / ATTEMPTS).mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
+    number = max(attempts(folder), default=1)
+    while True:
+        attempt = folder / ATTEMPTS / str(number)
+        attempt.mkdir(private_writing.FOLDER, exist_ok=True)
+        is_new = not os.listdir(attempt)
+        links = list(takewhile(Path.is_symlink, (claim(attempt, rank, observer) for rank in count())))
+        if not (is_new or any(map(_is_running, links))):
+            number += 1
+            continue
+        try:
+            claim(attempt, len(links), observer).symlink_to(str(os.getpid()))
+        except FileExistsError:
+            continue
+        except OSError:  # The file system has no links.
+            return number - 1, LogName(0, 1, observer)
+        return number - 1, LogName(len(links), len(links) + 1, observer)
+
+
+def _is_running(link: Path) -> bool:
+    try:
+        os.getpgid(int(os.readlink(link)))
+    except (OSError, ValueError, OverflowError):
+        return False
+    return True
+
+
+class LogWriter:
+    """The writer of a new log, in the attempt after `previous`. Its methods raise OSError."""
+
+    def __init__(self, folder: Path, previous: int, name: LogName) -> None:
+        self._name = name
+        self._segment = 0
+        self._size = 0
+        self._unwritten = deque[bytes]()
+        self._is_within_record = False
+        (folder / ATTEMPTS).mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
+        while True:
+            previous += 1
+            self._folder = folder / ATTEMPTS / str(previous)
+            self._folder.mkdir(private_writing.FOLDER, exist_ok=True)
+            if name not in list_logs(self._folder)[0]:  # Forks of one process have all read the same number.
+                break
+        (self._folder / name.segment(0)).touch(private_writing.FILE, exist_ok=False)
+
+    def append(self, records: Iterable[Record]) -> None:
+        """Append records. After an error, the next call writes the rest before it takes any of its own."""
+        self._flush()
+        self._unwritten.extend(msgspec.json.encode(record) + b"\n" for record in records)
+        self._flush()
+
+    def _flush(self) -> None:
+        while self._unwritten:
+            if self._size >= SEGMENT_BYTES and not self._is_within_record:
+                (self._folder / self._name.segment(self._segment - 1)).unlink(missing_ok=True)
+                self._segment += 1
+                self._size = 0
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
+            descriptor = os.open(self._folder / self._name.segment(self._segment), flags, private_writing.FILE)
+            try:
+                written = os.write(descriptor, self._unwritten[0])
+                self._size += written
+                if rest := self._unwritten.popleft()[written:]:
+                    self._unwritten.appendleft(rest)
+                self._is_within_record = bool(rest)
+            finally:
+                os.close(descriptor)  # Only then must NFS show the data to other machines.
+
+
+class LogReader:
+    """A reader that follows one log. `has_more` is True if it stopped before the end, and `is_cut` within a record."""
+
+    def __init__(self, attempt: Path, name: LogName) -> None:
+        self.name = name
+        self.has_more = False
+        self.is_cut = False
+        self.has_skipped = False  # The writer removed a segment before it was read.
+        self._attempt = attempt
+        self._segment = 0
+        self._offset = 0
+
+    @property
+    def path(self) -> Path:
+        """Return the path of the current segment."""
+        return self._attempt / self.name.segment(self._segment)
+
+    def read(self, oldest: int) -> list[Record]:
+        """Return the next records. `oldest` is the oldest remaining segment. Raises SpecError or OSError."""
+        if self._offset >= SEGMENT_BYTES or self._segment < oldest:
+            self.has_skipped |= self._offset < SEGMENT_BYTES or self._segment + 1 < oldest
+            self._segment = max(self._segment + 1, oldest)
+            self._offset = 0
+        self.has_more = False
+        file = bounded_reading.open_regular(self._attempt, self.name.segment(self._segment))
+        if file is None:
+            return []
+        with file:
+            if os.fstat(file.fileno()).st_size < self._offset:
+                raise SpecError([f"{self.path}: has been truncated"])
+            file.seek(self._offset)
+            data = file.read(READ_BYTES) + file.readline(RECORD_BYTES)
+        # NFS shows zeros in place of data that has not arrived yet.
+        whole = data[: data.partition(b"\0")[0].rfind(b"\n") + 1]
+        self.is_cut = len(whole) < len(data)
+        self._offset += len(whole)
+        self.has_more = len(whole) >= READ_BYTES or self._offset >= SEGMENT_BYTES
+        try:
+            return DECODER.decode_lines(whole)
+        except (ValueError, msgspec.DecodeError) as error:
+            raise SpecError([f"{self.path}: is damaged, or is not a log of this Paceline version ({error})"]) from None

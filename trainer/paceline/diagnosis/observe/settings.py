@@ -1,0 +1,35 @@
+"""The settings that one `paceline observe` command, an *observer*, passes to its ranks and to its analysis."""
+
+import json
+import signal
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+from paceline.base import json_text
+
+VARIABLE = "PACELINE_OBSERVE"
+# The signals that are meant for the observed command.
+SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings of one observer."""
+
+    folder: str  # An absolute path.
+    observer: str  # Eight random hexadecimal digits.
+    name: str
+    stall_seconds: float
+    samples_stacks: bool = True
+    metrics_port: int | None = None
+    program: str = ""  # The title of the report and the live page.
+    notes: str = ""  # The local file in which processes note the exceptions that end them.
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variable that holds these settings."""
+        return {VARIABLE: json_text.dumps(asdict(self))}
+
+    @classmethod
+    def from_environment(cls, environment: Mapping[str, str]) -> "Settings":
+        """Read the settings from their variable."""
+        return cls(**json.loads(environment[VARIABLE]))

@@ -1,0 +1,91 @@
+"""Sample the forked processes of DataLoaders. Each has a thread that sleeps until the worker asks for its stack."""
+
+import os
+import signal
+import socket
+import threading
+import time
+from contextlib import suppress
+from enum import Enum, auto
+from functools import lru_cache
+
+import msgspec
+
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis._torch.code_sites import Site, StackReader
+
+DEPTH = 24  # The innermost frames that are sent.
+MAX_BYTES = 1 << 16
+FRESH_SECONDS = 1.0  # An answer arrives after the sample that asked for it, and serves the following ones.
+WORKER_LOOP = "_worker_loop"
+
+
+class LoaderState(Enum):
+    """The state of the loader that the training thread is using."""
+
+    STARTING = auto()  # It creates its processes, waits for their first batch, or shuts them down.
+    REFILLING = auto()  # It waits for an epoch's first batch from persistent processes.
+    RUNNING = auto()
+
+
+class LoaderSamples:
+    """One worker's link to its loaders' processes. `TimedLoaders` sets `state` and `is_forking`."""
+
+    def __init__(self) -> None:
+        self.state = LoaderState.RUNNING
+        self.is_forking = False
+        self._sockets: tuple[socket.socket, socket.socket] | None = None  # The worker's end, and that of all children.
+        self._latest: tuple[Site, ...] = ()
+        self._latest_at = 0.0
+
+    def watch(self) -> None:
+        """Follow the loaders that this process starts from now on."""
+        os.register_at_fork(before=self._before_fork, after_in_child=self._in_child)
+
+    def stack(self) -> tuple[Site, ...]:
+        """Return a recent stack of a busy process, if there is one, and ask for the next. This never waits."""
+        if self._sockets is None:
+            return ()
+        now = time.perf_counter()
+        with suppress(OSError, msgspec.DecodeError):
+            while True:
+                self._latest = _decode(self._sockets[0].recv(MAX_BYTES))
+                self._latest_at = now
+        with suppress(OSError):
+            self._sockets[0].send(b"?")
+        return self._latest if now < self._latest_at + FRESH_SECONDS else ()
+
+    @fail_safe("the loader's processes")
+    def _before_fork(self) -> None:
+        if self.is_forking and self._sockets is None:
+            own, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
+            own.setblocking(False)
+            theirs.setblocking(True)
+            self._sockets = own, theirs
+
+    @fail_safe("the loader's processes")
+    def _in_child(self) -> None:
+        if self.is_forking and self._sockets is not None:
+            arguments = self._sockets[1], threading.get_ident()
+            threading.Thread(target=_answer, args=arguments, name="sampler", daemon=True).start()
+        self.is_forking = False
+        self._sockets = None
+        self._latest = ()
+
+
+def _answer(worker: socket.socket, thread: int) -> None:
+    """Answer each request with the frames below torch's loop, unless that waits for work."""
+    with suppress(Exception):  # The findings then name the line that waits for the batch.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        reader = StackReader(thread)
+        while worker.recv(1):
+            stack = reader.read()
+            start = next((index + 1 for index, site in enumerate(stack) if site.function == WORKER_LOOP), len(stack))
+            if start < len(stack) and stack[start].module != "multiprocessing.queues":
+                with suppress(OSError):
+                    worker.send(msgspec.msgpack.encode(stack[start:][-DEPTH:]), socket.MSG_DONTWAIT)
+
+
+@lru_cache(maxsize=256)
+def _decode(data: bytes) -> tuple[Site, ...]:
+    return msgspec.msgpack.decode(data, type=tuple[Site, ...])

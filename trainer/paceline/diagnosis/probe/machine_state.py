@@ -1,0 +1,174 @@
+"""Read what the machine itself says about a worker's speed: waits for a CPU, throttling, and the GPU's clock."""
+
+import os
+import statistics
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from paceline.base import cgroups
+from paceline.base._torch import device as devices
+from paceline.diagnosis.records.reported_step import ReportedWorker
+from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup
+
+CGROUPS = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
+THROTTLING_SECONDS = 20.0  # The shares of throttling and of waiting for a CPU cover about this long.
+SHORTEST_SECONDS = 0.2  # The kernel counts idle time in ticks of 10 ms.
+SERVER_STEPS = 50  # The slowest server is the one that was slowest in most of these steps.
+# NVML's reasons for a lower clock that point to the machine, by the name of their bit.
+GPU_LIMITS = {
+    "nvmlClocksEventReasonSwPowerCap": "its power limit",
+    "nvmlClocksEventReasonHwPowerBrakeSlowdown": "its power supply",
+    "nvmlClocksEventReasonSwThermalSlowdown": "heat",
+    "nvmlClocksEventReasonHwThermalSlowdown": "heat",
+    "nvmlClocksEventReasonApplicationsClocksSetting": "a clock setting",
+}
+
+
+class MachineState:
+    """The reader for one worker. The training thread sets its role, and the control client's thread calls `read`."""
+
+    def __init__(self, node: str, workers: int = 1, servers: int = 0) -> None:
+        self._workers = workers  # These and the servers share this worker's CPUs.
+        self._servers = servers
+        self._thread: tuple[int, int] | None = None  # The training thread's ID, and its threads for an operator.
+        self._scheduled = deque[tuple[float, float, float]]()  # When, and its seconds on a CPU and waiting for one.
+        self.script = ScriptSetup()
+        self.slowest_servers = deque[int](maxlen=SERVER_STEPS)
+        self._node = node
+        self._stage: int | None = None
+        self.has_untimed_waits = False
+        self.sends_to_peers = False
+        self._idle = deque[tuple[float, float, float]]()  # When, the CPUs' idle seconds, and the cgroup's used ones.
+        self.repeats_batches = False
+        self._periods = deque[tuple[float, float, float]]()  # When, all scheduling periods, and the throttled ones.
+
+    def set_stage(self, stage: int) -> None:
+        """Record the worker's position in a pipeline."""
+        self._stage = stage
+
+    def mark_repeating_batches(self) -> None:
+        """Record that this worker computes on another one's batches, as in tensor parallelism."""
+        self.repeats_batches = True
+
+    def set_up(self, **settings: Any) -> None:
+        """Record fields of the script's `ScriptSetup`."""
+        self.script = self.script._replace(**settings)
+
+    def step_ended(self, _: int) -> None:
+        """Record which thread trains."""
+        if self._thread is None:
+            self._thread = threading.get_native_id(), torch.get_num_threads()
+
+    def read(self, device: torch.device, script: ScriptSetup, notes: tuple[str, ...]) -> ReportedWorker:
+        """Return the current state. A value that this machine does not offer is left out."""
+        clock, limits = gpu_state(device)
+        server = statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None
+        more = self.repeats_batches, self._cpu_use(device), script, server, self._free_cpus()
+        return ReportedWorker(
+            self._node, self._stage or 0, self._throttled(), clock, limits, *more, self._blind_spot(), notes
+        )
+
+    def _blind_spot(self) -> str:
+        if self.sends_to_peers and self._stage is None:
+            return "it sends to single peers, and its pipeline stage is unknown"
+        return "its waits for collectives are not timed" if self.has_untimed_waits else ""
+
+    def _free_cpus(self) -> float | None:
+        """Return how many of the allowed CPUs were idle recently, and within the cgroup's limit."""
+        try:
+            rows = [line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu")]
+            allowed = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+            ticks = sum(int(row[4]) + int(row[5]) for row in rows if row[0] in allowed)  # Idle, and waiting for I/O.
+            usage = cgroups.cpu_seconds() if self._cpus < len(allowed) else 0.0
+        except (OSError, ValueError, IndexError):
+            return None
+        if usage is None or not ticks:
+            return None
+        seconds, idle, used = _growth(self._idle, ticks / os.sysconf("SC_CLK_TCK"), usage)
+        return max(0.0, min(idle / seconds, self._cpus - used / seconds)) if seconds > SHORTEST_SECONDS else None
+
+    def _cpu_use(self, device: torch.device) -> CpuUse:
+        """Read from the kernel how long the training thread has run, and how long it has waited for a CPU."""
+        known = CpuUse(self._cpus, self._workers + self._servers)
+        if self._thread is None or devices.has_streams(device):  # A device keeps working while the host waits.
+            return known
+        thread, threads = self._thread
+        try:
+            running, waiting, _ = map(int, Path(f"/proc/self/task/{thread}/schedstat").read_text().split())
+        except (OSError, ValueError):
+            return known
+        seconds, ran, waited = _growth(self._scheduled, running / 1e9, waiting / 1e9)
+        return known._replace(threads=threads, running=ran / seconds, waiting=waited / seconds) if seconds else known
+
+    @cached_property
+    def _cpus(self) -> int:
+        return cgroups.cpus()
+
+    def _throttled(self) -> float | None:
+        counts = cpu_periods(CGROUPS, OWN_CGROUPS)
+        if counts is None:
+            return None
+        _, periods, throttled = _growth(self._periods, *counts)
+        return min(1.0, max(0.0, throttled / periods)) if periods > 0 else None
+
+
+def _growth(history: deque[tuple[float, float, float]], first: float, second: float) -> list[float]:
+    """Add a reading of two counters, and return the length of the recent period and their growth in it."""
+    now = time.monotonic()
+    history.append((now, first, second))
+    while len(history) > 2 and history[1][0] < now - THROTTLING_SECONDS:
+        history.popleft()
+    return [new - old for new, old in zip(history[-1], history[0], strict=True)]
+
+
+def cpu_periods(root: Path, own_cgroups: Path) -> tuple[int, int] | None:
+    """Return the scheduling periods under a CPU limit and the throttled ones, or None without a limit.
+
+    This reads cgroups v1 and v2. In a container, the root of a hierarchy may be the container's own group.
+    """
+    with suppress(OSError, ValueError):
+        for line in own_cgroups.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controllers and "cpu" not in controllers.split(","):
+                continue
+            for folder in (root / controllers / path.lstrip("/"), root / controllers):
+                with suppress(OSError, KeyError):
+                    counts = dict(row.split() for row in (folder / "cpu.stat").read_text().splitlines())
+                    if int(counts["nr_periods"]):
+                        return int(counts["nr_periods"]), int(counts["nr_throttled"])
+    return None
+
+
+def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
+    """Return the GPU's clock in MHz and what holds it down, if NVML knows the device."""
+    handle = _nvml_handle(device) if devices.has_streams(device) else None
+    if handle is None:
+        return None, ()
+    import pynvml
+
+    try:
+        clock = pynvml.nvmlDeviceGetClockInfo(handle, pynvml.NVML_CLOCK_SM)
+        reasons = pynvml.nvmlDeviceGetCurrentClocksEventReasons(handle)
+    except pynvml.NVMLError:
+        return None, ()
+    limits = (words for name, words in GPU_LIMITS.items() if reasons & getattr(pynvml, name))
+    return int(clock), tuple(dict.fromkeys(limits))
+
+
+@cache
+def _nvml_handle(device: torch.device) -> Any:
+    import pynvml  # Imported late, because trainings on CPUs do not need it.
+
+    with suppress(pynvml.NVMLError):
+        pynvml.nvmlInit()
+        if (uuid := devices.uuid(device)) is not None:
+            return pynvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid}")
+    return None

@@ -1,0 +1,70 @@
+"""Measure the memory of a worker's process, its loaders and its device, in the thread that reports."""
+
+import math
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+
+from paceline.base import cgroups
+from paceline.base._torch import device as devices
+from paceline.base._torch.fail_safe import fail_safe
+from paceline_core.diagnosis.memory import PARTS, MemoryStatus, Reading, Trend
+
+# Only a scan of a loader's page tables shows copy-on-write, and its cost grows with the process. So the next scan
+# follows after a multiple of its CPU time, which is smaller if the room has fallen to a new low.
+REST_FACTOR = 1000
+SHORT_REST_FACTOR = 20
+NEW_LOW = 0.99
+
+
+class MemoryWatch:
+    """The reader of one worker's memory. `status` is None until it has read any, as on systems without /proc."""
+
+    def __init__(self, device: torch.device, root: Path = cgroups.ROOT) -> None:
+        self.status: MemoryStatus | None = None
+        self._device = device
+        self._root = root
+        self._limits = cgroups.MemoryLimits(root)
+        self._trends = {part: Trend(part) for part in PARTS}
+        self._steps = 0
+        self._loaders = 0
+        self._scanned_at = 0.0
+        self._scan_seconds = 0.0
+        self._lowest_room = math.inf  # At a scan.
+
+    @fail_safe("memory")
+    def read(self, loaders: Sequence[int], now: float, new_steps: int = 1) -> bool:
+        """Update `status`, and return True if growth has begun, ended or become urgent. `loaders` are process IDs."""
+        self._steps += new_steps
+        own = cgroups.sizes(self._root / "proc/self/status")
+        room = self._limits.room()
+        if room is None or "RssAnon" not in own:
+            return False
+        process = own["RssAnon"] + own.get("VmSwap", 0)
+        self._scan(loaders, room, now)
+        self._trends["process"].add(Reading(now, self._steps, process, room))
+        self._trends["loaders"].add(Reading(now, self._steps, self._loaders, room))
+        peak, device_room = devices.memory_peak_and_room(self._device)
+        if peak:
+            self._trends["device"].add(Reading(now, self._steps, peak, device_room))
+        before = self.status.growth if self.status else ()
+        growth = tuple(trend.growth for trend in self._trends.values() if trend.growth)
+        is_level = self._trends["process"].is_level and self._trends["loaders"].is_level
+        self.status = MemoryStatus(process, self._loaders, peak, is_level, self._trends["device"].is_level, growth)
+        return [each.is_urgent for each in growth] != [each.is_urgent for each in before]
+
+    def _scan(self, loaders: Sequence[int], room: int, now: float) -> None:
+        """Estimate the loaders' private memory from the first one, because all do the same work."""
+        factor = SHORT_REST_FACTOR if room < NEW_LOW * self._lowest_room else REST_FACTOR
+        if not loaders or now < self._scanned_at + factor * self._scan_seconds:
+            return
+        began = time.thread_time()
+        pages = cgroups.sizes(self._root / f"proc/{loaders[0]}/smaps_rollup")
+        self._scan_seconds = time.thread_time() - began
+        self._scanned_at = now
+        self._lowest_room = min(self._lowest_room, room)
+        # The kernel does not count the pages that are both private and anonymous. These are two lower bounds.
+        private = pages["Private_Dirty"] - pages["Pss_File"] - pages["Pss_Shmem"]
+        self._loaders = len(loaders) * max(0, private, pages["Anonymous"] - pages["Shared_Dirty"])

@@ -1,0 +1,311 @@
+"""Divide a step's wall time into phases. Every moment belongs to exactly one, so they add up to the whole."""
+
+import os
+import threading
+import time
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from types import MappingProxyType
+from typing import NamedTuple
+
+from paceline.base._torch import autograd
+from paceline.diagnosis._torch.code_sites import Site
+from paceline.diagnosis.probe.device_timeline import DeviceTimeline, Stamp
+from paceline.diagnosis.records.reported_step import BETWEEN
+
+MAX_MARKS = 100_000  # In one step. A script may keep calling its model without ever stepping again.
+MAX_DEVICE_WAITS = 10_000  # In one step, which may include a long evaluation. Each holds two events.
+
+
+class DeviceWait(NamedTuple):
+    """A stretch in which the device's stream waited for another, within the step's phase number `mark`."""
+
+    mark: int
+    begin: Stamp
+    end: Stamp
+    stack: tuple[Site, ...] = ()
+
+    def seconds(self) -> float:
+        """Return the length of the finished wait."""
+        return float(self.begin.event.elapsed_time(self.end.event)) / 1e3
+
+
+class DeviceMarks(NamedTuple):
+    """A step's stamps: one for the start of each phase and one for the end, and one for its last gradient."""
+
+    timeline: DeviceTimeline
+    stamps: Sequence[Stamp]
+    ready: Stamp | None
+    waits: Sequence[DeviceWait] = ()
+    reduced_in: int | None = None  # The index of the phase whose waits belong to the gradient latency.
+
+    def is_finished(self) -> bool:
+        """Return True if the device has finished the step."""
+        return all(stamp.event.query() for stamp in self._all())
+
+    def wait(self) -> None:
+        """Wait until the device has finished the step."""
+        for stamp in self._all():
+            stamp.event.synchronize()
+
+    def latency(self) -> float | None:
+        """Return the seconds from the last gradient to the end of the finished step, or None without a gradient."""
+        if self.ready is None:
+            return None
+        waited = 0.0 if self.reduced_in is None else self.waited(self.reduced_in)[self.reduced_in]
+        return max(0.0, float(self.ready.event.elapsed_time(self.stamps[-1].event)) / 1e3 + self.ready.before + waited)
+
+    def waited(self, only: int | None = None) -> dict[int, float]:
+        """Return the seconds that the stream waited within each phase of the finished step, or within `only` one."""
+        seconds = defaultdict[int, float](float)
+        for wait in self.waits:
+            if only in (None, wait.mark):
+                seconds[wait.mark] += wait.seconds()
+        return seconds
+
+    def _all(self) -> list[Stamp]:
+        return [*reversed(self.stamps), *([self.ready] if self.ready else [])]
+
+
+class Step(NamedTuple):
+    """A finished step: each phase with its start (time.perf_counter), in order, and the step's end.
+
+    With `device`, the times only say when the host queued the work.
+    """
+
+    marks: Sequence[tuple[str, float]]
+    end: float
+    device: DeviceMarks | None = None
+    # Seconds of the phase `wait`, by the stack that waited. The rest is DDP's or Paceline's own exchange.
+    waits: Mapping[tuple[Site, ...], float] = MappingProxyType({})
+
+    @property
+    def wall(self) -> float:
+        """Return the seconds since the previous step ended."""
+        return self.end - self.marks[0][1]
+
+    def phases(self) -> dict[str, float]:
+        """Return the seconds in each phase."""
+        out: dict[str, float] = {}
+        phase, begin = self.marks[0]
+        for following, end in (*self.marks[1:], ("", self.end)):
+            out[phase] = out.get(phase, 0.0) + end - begin
+            phase, begin = following, end
+        return out
+
+    def intervals(self) -> list[tuple[str, float, float]]:
+        """Return each phase with its start and end. The script's own work before a forward pass is called BETWEEN."""
+        first = next((index for index, (phase, _) in enumerate(self.marks) if phase == "forward"), 0)
+        ends = [*(start for _, start in self.marks[1:]), self.end]
+        return [
+            (BETWEEN if phase == "other" and index < first else phase, start, end)
+            for index, ((phase, start), end) in enumerate(zip(self.marks, ends, strict=True))
+        ]
+
+    def backward_passes(self) -> list[float]:
+        """Return the seconds of the wait after each backward pass, for the update that has the most passes."""
+        updates: list[list[float]] = [[]]
+        for (before, _, _), (phase, start, end) in pairwise(self.intervals()):
+            if before == "backward" != phase:
+                updates[-1].append(end - start if phase == "wait" else 0.0)
+            if phase == "apply":
+                updates.append([])
+        return max(updates, key=len)
+
+    def as_run(self) -> "Step":
+        """Return the step with the times at which the device ran it. The device must have finished it."""
+        if self.device is None:
+            return self
+        *starts, end = self.device.timeline.host_times(self.device.stamps)
+        waited = self.device.waited()
+        marks = []
+        for index, ((phase, _), start, stop) in enumerate(zip(self.marks, starts, [*starts[1:], end], strict=True)):
+            marks.append((phase, start))
+            if waited[index] > 0:  # As on the host, a phase's waits become one `wait` at its end.
+                marks.append(("wait", max(start, stop - waited[index])))
+        waits = dict(self.waits)
+        for wait in self.device.waits:
+            if wait.stack:
+                waits[wait.stack] = waits.get(wait.stack, 0.0) + wait.seconds()
+        return Step(marks, end, None, waits)
+
+
+class PhaseClock:
+    """A clock that charges time to the current phase. `other` is the script's own work."""
+
+    def __init__(self) -> None:
+        self.phase = "other"
+        self.has_gradients = True  # False while the training thread has turned them off.
+        self.is_evaluating = False  # The script passes over a DataLoader's batches without gradients.
+        self.uses_float32: bool | None = None  # Whether the device multiplies matrices only in float32.
+        self._thread = os.getpid(), threading.get_ident()  # The training thread.
+        self._waits: dict[tuple[Site, ...], float] = {}
+        self._since = time.perf_counter()
+        self._marks = [(self.phase, self._since)]
+        self.last_gradient: float | None = None  # When the newest gradient of this step was ready.
+        self.last_forward: float | None = None  # When a model was last called with gradients enabled.
+        self.last_evaluation = 0.0
+        self.reduces_in_backward = False  # As FSDP does, which also waits there for weights.
+        # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
+        self.waited = 0.0
+        self._timeline: DeviceTimeline | None = None
+        self._stamps: list[Stamp] = []  # One for each mark, on a device.
+        self._device_waits: list[DeviceWait] = []
+        self._wait_began: Stamp | None = None
+        self._reduced_in: int | None = None
+        self._ready: Stamp | None = None
+        self._ready_for: float | None = None  # The value of `last_gradient` that `_ready` belongs to.
+
+    @property
+    def since(self) -> float:
+        """Return when the current phase started."""
+        return self._since
+
+    @property
+    def is_on_device(self) -> bool:
+        """Return True if the phases are timed on a device."""
+        return self._timeline is not None
+
+    def follow(self, timeline: DeviceTimeline) -> None:
+        """Time the phases on a device from now on."""
+        self._stamps = [timeline.stamp()] * len(self._marks)
+        self._timeline = timeline
+
+    def follow_thread(self) -> None:
+        """Make the calling thread the training thread."""
+        self._thread = os.getpid(), threading.get_ident()
+
+    def is_training_thread(self) -> bool:
+        """Return True in the training thread, and False in its forks."""
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def can_ask_device(self) -> bool:
+        """Return True if there is a device, and the calling thread captures no graph on it."""
+        return self._timeline is not None and not self._timeline.is_capturing()
+
+    def is_device_idle(self) -> bool | None:
+        """Return whether the training's stream has no queued work, or None if that is unknown. Any thread may ask."""
+        return None if self._timeline is None else self._timeline.is_idle()
+
+    def gradient_mode_changed(self, is_enabled: bool) -> None:
+        """Record the calling thread's gradient mode. That within a backward pass is not the script's choice."""
+        if threading.get_ident() == self._thread[1] and (is_enabled or not autograd.is_in_backward()):
+            self.has_gradients = is_enabled
+
+    def is_waiting(self) -> bool:
+        """Return True while the host or the device waits for other workers. Any thread may ask."""
+        return self.phase == "wait" or (self._timeline is not None and self._timeline.is_waiting())
+
+    def stamp_gradients(self, before: float = 0.0) -> None:
+        """Mark where the device finishes the gradients so far, unless that is marked already."""
+        if self._timeline is not None and self.last_gradient not in (None, self._ready_for):
+            self._ready = self._timeline.stamp(before)
+            self._ready_for = self.last_gradient
+
+    def forward_called(self) -> None:
+        """Record that a model is called with gradients enabled."""
+        self.last_forward = time.perf_counter()
+        self.has_gradients = True
+        self.is_evaluating = False
+
+    def evaluation_called(self) -> None:
+        """Record that a model is called with gradients disabled."""
+        self.last_evaluation = time.perf_counter()
+
+    def has_only_evaluated(self, since: float) -> bool:
+        """Return True if models were called after this time.perf_counter value, but never with gradients enabled."""
+        return self.last_evaluation > since > (self.last_forward or 0.0)
+
+    def disown_data(self, since: float) -> None:
+        """Count the data phase that started at `since` as the script's own work, because it fed an evaluation."""
+        index = bisect_left(self._marks, since, key=lambda mark: mark[1])
+        if self._marks[index : index + 1] == [("data", since)]:
+            self._marks[index] = "other", since
+
+    def gradient_ready(self, at: float | None) -> None:
+        """Record when the newest gradient was ready, or with None that this step has none yet."""
+        self.last_gradient = at
+
+    def add_wait(self, seconds: float, stack: tuple[Site, ...] = ()) -> None:
+        """Record that this much of the current phase was spent in a collective. Other threads' waits are ignored."""
+        if self.is_training_thread():
+            self.waited += seconds
+            if stack:
+                self._waits[stack] = self._waits.get(stack, 0.0) + seconds
+
+    def begin_device_wait(self) -> bool:
+        """Mark that the device's stream is about to wait. Return False if that is within another wait."""
+        if self._timeline is None or self._wait_began is not None or self.phase == "wait":
+            return False
+        if len(self._device_waits) >= MAX_DEVICE_WAITS:
+            return False
+        self._wait_began = self._timeline.stamp()
+        return True
+
+    def end_device_wait(self, stack: tuple[Site, ...] = ()) -> None:
+        """Mark the end of that wait."""
+        began = self._wait_began
+        self._wait_began = None
+        if began is not None and self._timeline is not None:
+            self._device_waits.append(DeviceWait(len(self._marks) - 1, began, self._timeline.stamp(), stack))
+
+    def gradients_reduced(self) -> None:
+        """End a backward pass that has reduced its gradients as it went. Its waits count as gradient latency."""
+        self.last_gradient = time.perf_counter() - self.waited
+        self.stamp_gradients(before=self.waited)
+        self.reduces_in_backward = True
+        self._reduced_in = len(self._marks) - 1
+        self.enter("other")
+
+    def enter(self, phase: str, at: float | None = None) -> None:
+        """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
+        now = time.perf_counter()
+        if len(self._marks) > MAX_MARKS:
+            del self._marks[1:-1], self._stamps[1:-1], self._device_waits[:]
+        if at is None and self._timeline is None and not self.waited:  # This runs several times in each step.
+            self.phase = phase
+            self._since = now
+            self._marks.append((phase, now))
+            return
+        if self.waited:
+            self._add("wait", max(self._since, now - self.waited), now)
+            self.waited = 0.0
+            at = None
+        self._add(phase, now if at is None else min(now, max(at, self._since)), now)
+
+    def enter_after_gradients(self, phase: str) -> None:
+        """Start a phase as of the last gradient if the backward phase is still open, and otherwise now."""
+        self.stamp_gradients()
+        is_open = self.phase == "backward" and self.last_gradient is not None and not self.waited
+        is_stamped = self._ready is not None and self._ready.recorded >= self._since
+        self.enter(phase, at=self.last_gradient if is_open else None)
+        if is_open and self._ready is not None and is_stamped:
+            self._stamps[-1] = self._ready
+
+    def end_step(self) -> Step:
+        """End the step, and start the next."""
+        self.enter("other")
+        device = None
+        if self._timeline is not None:
+            device = DeviceMarks(self._timeline, self._stamps, self._ready, self._device_waits, self._reduced_in)
+            self._device_waits = []
+            self._timeline.follow_stream()
+        self._reduced_in = None
+        step = Step(self._marks[:-1], self._since, device, self._waits)
+        self._waits = {}
+        self.is_evaluating = False
+        self._marks = self._marks[-1:]
+        self._stamps = self._stamps[-1:]
+        self._ready = None
+        return step
+
+    def _add(self, phase: str, start: float, now: float) -> None:
+        if self._timeline is not None:
+            self._stamps.append(self._timeline.stamp(before=now - start))
+            if self.phase == "wait":
+                self._timeline.add_wait(*self._stamps[-2:])
+        self.phase = phase
+        self._since = start
+        self._marks.append((phase, start))

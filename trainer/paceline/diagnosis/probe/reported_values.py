@@ -1,0 +1,106 @@
+"""Validate the values that a script reports. Anything but a number is dropped, with one warning."""
+
+import logging
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from paceline.base._torch.device import Readback
+
+# The number of distinct names in a run, and the length of each.
+MAX_NAMES = 100
+NAME_LENGTH = 100
+SHOWN = 3  # Names per warning.
+MAX_WARNINGS = 10
+PLAIN = {torch.float32, torch.float64, torch.int64}  # The dtypes that nearly every script reports.
+TOO_MANY = f"exceeds the limit of {MAX_NAMES} names"
+log = logging.getLogger("paceline")
+
+
+class ReportedValues:
+    """The names that were reported or warned about.
+
+    Any of the script's threads may report.
+    """
+
+    def __init__(self) -> None:
+        self._known: set[str] = set()
+        self._wrong: set[str] = set()
+        self._warnings = 0
+        self._lock = threading.Lock()
+
+    def checked(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the valid values as numbers, or as readbacks from their device, which avoid a wait."""
+        found: dict[str, Any] = {}
+        wrong: dict[str, str] = {}
+        with self._lock:
+            for name, value in values.items():
+                number, problem = _number(value)
+                if name not in self._known:
+                    problem = self._name_problem(name) or problem
+                if problem:
+                    wrong[name] = problem
+                else:
+                    self._known.add(name)
+                    found[name] = number
+            if wrong:
+                self._warn_once(wrong)
+        return found
+
+    def _warn_once(self, wrong: Mapping[str, str]) -> None:
+        more = self._warnings < MAX_WARNINGS
+        new = {name: problem for name, problem in wrong.items() if more and not {name, problem} & self._wrong}
+        self._wrong.update(TOO_MANY if problem == TOO_MANY else name for name, problem in new.items())
+        if new:
+            self._warnings += 1
+            _warn(new)
+
+    def _name_problem(self, name: str) -> str:
+        if not name or not name.isprintable() or len(name) > NAME_LENGTH:
+            return f"has a name that is not 1 to {NAME_LENGTH} printable characters"
+        if len(self._known) >= MAX_NAMES:
+            return TOO_MANY
+        return ""
+
+
+def as_number(value: Any) -> float | None:
+    """Return a reported value as a number, or None if it is ignored. This waits for its device."""
+    number, problem = _number(value)
+    return None if problem else float(number.wait() if isinstance(number, Readback) else number)
+
+
+def _number(value: Any) -> tuple[Any, str]:
+    """Return the value as a number or a readback from a device, and the problem with it, if any."""
+    if isinstance(value, torch.Tensor):
+        return _from_tensor(value)
+    kind = type(value).__qualname__
+    if value is None or isinstance(value, str | bytes | bytearray):
+        return None, "is None" if value is None else f"is a {kind}"
+    if getattr(value, "size", 1) != 1:
+        return None, f"is a {kind} of {value.size} elements"
+    try:
+        item = value.item() if hasattr(value, "item") else value  # A NumPy array.
+        return float(item), ""
+    except Exception as error:  # It may be any object, and reporting must never fail the training.
+        return None, f"is a {kind} ({error})"
+
+
+def _from_tensor(value: torch.Tensor) -> tuple[Any, str]:
+    if value.numel() != 1:
+        return None, f"is a tensor of {value.numel()} elements"
+    placements = () if type(value) is torch.Tensor else getattr(value, "placements", ())
+    if placements and not all(placement.is_replicate() for placement in placements):
+        return None, "is a DTensor of which this worker has only a part (call its full_tensor() on all workers)"
+    if value.is_cpu and value.dtype in PLAIN and value.layout is torch.strided:
+        return float(value.item()), ""
+    if value.is_complex() or value.is_meta or value.layout is not torch.strided or value.is_quantized:
+        return None, f"is a tensor of {value.dtype}, {value.layout}, on {value.device}"
+    return (float(value.item()) if value.is_cpu else Readback(value)), ""
+
+
+def _warn(wrong: Mapping[str, str]) -> None:
+    problems = ", ".join(f"{name[:NAME_LENGTH]!r} {problem}" for name, problem in list(wrong.items())[:SHOWN])
+    more = f", and {len(wrong) - SHOWN} more" if len(wrong) > SHOWN else ""
+    log.warning("paceline.report() takes numbers and tensors with one element; ignored: %s%s", problems, more)

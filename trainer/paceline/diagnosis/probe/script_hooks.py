@@ -1,0 +1,198 @@
+"""Find and time the steps of a script that does not call Paceline. `run` and `observe` both use these hooks."""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
+from weakref import ref
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.data import get_worker_info
+
+from paceline.base._torch import autograd, sharding
+from paceline.base._torch import device as devices
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.base._torch.optimizer_hooks import on_any_step
+from paceline.diagnosis._torch import collective_waits, entry_points
+from paceline.diagnosis.probe.collective_waits import CollectiveWaits
+from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.timed_passes import TimedPasses, is_trainable
+from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.training.model.description import trained_parameters
+
+BLIND_STEPS = 3  # A blind spot is reported once it has applied to this many steps in a row.
+
+
+class TrainedModel(NamedTuple):
+    """The first model that a script trains. `module` is None if it calls none, and `wrapper` if it does not use DDP."""
+
+    module: torch.nn.Module | None = None
+    parameters: Sequence[torch.Tensor] = ()
+    wrapper: DistributedDataParallel | None = None
+
+
+class StepListener(Protocol):
+    """The receiver of a script's steps. `counts` is False for an optimizer's call that does not end a step."""
+
+    def started(self, model: TrainedModel, observer: Observer) -> Waiting:
+        """Handle the start of measuring, and return the marker for waits."""
+
+    def step_begins(self, optimizer: Optimizer, counts: bool) -> None:
+        """Handle the start of any optimizer's step."""
+
+    def step_ended(self) -> None:
+        """Record a step."""
+
+
+class ScriptHooks:
+    """The hooks of one process. They keep no model alive.
+
+    Measuring starts with the first DDP model, or else with the first optimizer step. It then covers all models.
+    With `process`, a process that it forks is never measured in its place.
+    """
+
+    def __init__(self, telemetry: WorkerTelemetry, listener: StepListener, process: int | None = None) -> None:
+        self.waits: CollectiveWaits | None = None
+        self._telemetry = telemetry
+        self._clock = telemetry.clock
+        self._listener = listener
+        self._process = process
+        self._device = torch.device("cpu")
+        self._has_started = False
+        self._passes: TimedPasses | None = None
+        self._calls = OptimizerCalls(is_alone=True)
+        self._counts = False  # The running call of an optimizer ends a step.
+        self._starts_late = False
+        self._first_module: Callable[[], torch.nn.Module | None] = lambda: None
+        entry_points.observe(entry_points.MODULE_CALL, self._module_called)
+        self._step_hooks = on_any_step(self._before_step, self._after_step)
+
+    def remove(self) -> None:
+        """Stop looking for a model, before measuring has started."""
+        entry_points.observe(entry_points.MODULE_CALL, None)
+        for hook in self._step_hooks:
+            hook.remove()
+
+    @fail_safe("DDP's waits")
+    def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
+        """Measure a DDP model's steps and waits."""
+        parameters = list(reduced_parameters(wrapper).values())
+        if not self._has_started:
+            self.start(TrainedModel(wrapper.module, parameters, wrapper))
+        elif dist.get_world_size(wrapper.process_group) == dist.get_world_size():
+            self._calls.share(parameters, wrapper.module)
+        if self._passes is not None:
+            self._passes.uses_ddp = autograd.can_time_backward()
+
+    def start(self, model: TrainedModel) -> None:
+        """Start measuring in the calling thread."""
+        telemetry = self._telemetry
+        self._process = os.getpid()
+        self._calls = OptimizerCalls(
+            is_alone=not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1
+        )
+        self._calls.share(model.parameters, model.module)
+        self._clock.follow_thread()
+        module = torch.nn.Module() if model.module is None else model.module
+        # An offloaded optimizer holds copies on the CPU, so the model's own device counts too.
+        candidates = [each.device for each in (*model.parameters[:1], *islice(module.parameters(), 1))]
+        self._device = max(candidates, key=devices.has_streams, default=self._device)
+        observer = Observer(None, self._device, self._clock, telemetry.injected_delay)
+        self._read_layout()
+        waiting = self._listener.started(model, observer)
+        self._has_started = True
+        self._clock.end_step()  # The script's setup is not part of its first step.
+        telemetry.loaders.step_ended()
+        if model.parameters:
+            self.waits = CollectiveWaits(self._clock, waiting, self._device)
+            self._passes = TimedPasses(observer, waiting, self.waits)
+
+    @fail_safe("the first model")
+    def _module_called(self, arguments: tuple[Any, ...], _: Any) -> entry_points.End:
+        if self._first_module() is None and torch.is_grad_enabled() and is_trainable(arguments[0]):
+            self._first_module = ref(arguments[0])  # A script may try a model, and discard it.
+        return lambda _: None
+
+    @fail_safe("pipeline stages")
+    def _read_layout(self) -> None:
+        if (grid := getattr(sys.modules.get("deepspeed.runtime.pipe.p2p"), "_grid", None)) is not None:
+            self._telemetry.machine.set_stage(int(grid.get_stage_id()))
+        state = sys.modules.get("megatron.core.parallel_state")
+        if state is not None and state.model_parallel_is_initialized():
+            self._telemetry.machine.set_stage(int(state.get_pipeline_model_parallel_rank()))
+            if state.get_tensor_model_parallel_rank():
+                self._telemetry.machine.mark_repeating_batches()
+
+    @fail_safe("steps")
+    def _before_step(self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        # Lightning calls the model only within the closure, so it cannot be found before the first step has ended.
+        has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
+        self._starts_late = has_closure and not self._has_started
+        if not self._starts_late:
+            self._begin_step(optimizer, has_closure)
+
+    def _begin_step(self, optimizer: Optimizer, has_closure: bool = False) -> None:
+        if not self._is_measured():
+            return
+        if not self._has_started:
+            parameters = trained_parameters(optimizer)
+            is_captured = any(devices.is_capturing(each.device) for each in parameters[:1])
+            if is_captured or _only_creates_state(optimizer) or get_worker_info() is not None:
+                return
+            self.start(TrainedModel(self._first_module(), parameters))
+        if self._passes is None:
+            return
+        has_new_gradients = has_closure or self._clock.last_gradient is not None
+        self._counts = self._calls.ends_step(optimizer, has_new_gradients, collective_waits.operation_count)
+        if self._counts and not autograd.is_in_backward():
+            self._clock.follow_thread()
+        self._listener.step_begins(optimizer, self._counts)
+        if self._clock.is_training_thread() and self._clock.phase not in ("data", "backward"):
+            self._passes.is_updating = True
+            self._clock.enter("apply")
+
+    @fail_safe("steps")
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._starts_late:
+            self._begin_step(optimizer)
+        if self.waits is None or self._passes is None or not self._is_measured():
+            return
+        self._passes.is_updating = False
+        if self._counts:
+            self._counts = False
+            self.waits.step_ended()
+            machine = self._telemetry.machine
+            machine.has_untimed_waits = self.waits.untimed_steps >= BLIND_STEPS
+            machine.sends_to_peers = self.waits.sending_steps >= BLIND_STEPS
+            self._telemetry.count_samples(self._telemetry.loaders.samples)
+            self._listener.step_ended()
+        elif self._clock.phase == "apply":
+            self._clock.enter("other")
+
+    def _is_measured(self) -> bool:
+        """Return False in a forked process, which inherits the hooks, and while a graph is captured."""
+        is_own = self._process in (None, os.getpid())
+        return is_own and not (self._clock.is_on_device and devices.is_capturing(self._device))
+
+
+def reduced_parameters(wrapper: DistributedDataParallel) -> dict[str, torch.nn.Parameter]:
+    """Return the parameters whose gradients DDP averages, by name."""
+    return {
+        name: parameter
+        for name, parameter in wrapper.module.named_parameters()
+        if parameter.requires_grad and name not in wrapper.parameters_to_ignore
+    }
+
+
+def _only_creates_state(optimizer: Optimizer) -> bool:
+    """Return True for a step whose learning rates and gradients are all zero, as torch's get_state_dict() makes."""
+    if any(group.get("lr") != 0 for group in optimizer.param_groups):
+        return False
+    gradients = [each.grad for each in trained_parameters(optimizer) if each.grad is not None]
+    return bool(gradients) and not any(each.is_sparse or sharding.local(each).any() for each in gradients)

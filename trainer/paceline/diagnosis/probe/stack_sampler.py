@@ -1,0 +1,150 @@
+"""Sample the training thread's stack from a thread, at random times."""
+
+import logging
+import math
+import os
+import random
+import resource
+import signal
+import sys
+import threading
+import time
+from bisect import bisect_right
+from itertools import accumulate, chain, repeat
+from typing import NamedTuple
+
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis._torch import known_frames
+from paceline.diagnosis._torch.code_sites import Site, StackReader
+from paceline.diagnosis.probe.loader_samples import LoaderSamples, LoaderState
+from paceline.diagnosis.probe.phase_clock import PhaseClock
+from paceline.diagnosis.probe.stack_rules import awaits_loader
+
+MEAN_SECONDS = 0.025
+# A short run needs frequent samples. After this many, they are taken more rarely, because each one interrupts the step.
+EARLY_SAMPLES = 2400
+LATER_SECONDS = 0.1
+MAX_SAMPLES = 4096  # That wait for the end of their step, which may include hours of evaluation.
+PROMPT_SECONDS = 1e-4  # The interpreter's switch interval just before a sample.
+AIMING_SECONDS = 0.001, 0.005
+log = logging.getLogger("paceline")
+
+
+class Sample(NamedTuple):
+    """One stack, which stands for `seconds`."""
+
+    due: float  # When the sampler wanted it (time.perf_counter).
+    taken: float
+    seconds: float
+    stack: tuple[Site, ...]
+    phase: str
+    ran_python: bool = False  # The interpreter was busy, and not inside an operator or a blocking call.
+    has_gradients: bool = True
+    is_evaluating: bool = False
+    loader: LoaderState = LoaderState.RUNNING
+    is_device_idle: bool | None = None  # None without a device.
+
+
+class StackSampler:
+    """The sampler of one worker. The `sampler` thread adds samples, and the control client's thread takes them."""
+
+    def __init__(self, clock: PhaseClock) -> None:
+        self._clock = clock
+        self.loaders = LoaderSamples()
+        self._samples: list[Sample] = []
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._is_stopped = False
+        self._usual_interval = sys.getswitchinterval()
+
+    @property
+    def is_on(self) -> bool:
+        """Return True if stacks are sampled."""
+        return self._thread is not None
+
+    @fail_safe("stacks")
+    def step_ended(self, _: int) -> None:
+        """Start sampling the calling thread after its first step."""
+        if self._thread is None:
+            known_frames.check()
+            os.register_at_fork(after_in_child=self._restore_interval)
+            trainer = threading.get_ident()
+            self._thread = threading.Thread(target=self._run, args=(trainer,), name="sampler", daemon=True)
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Take no more samples."""
+        self._is_stopped = True
+
+    def take(self, until: float) -> list[Sample]:
+        """Remove and return the samples up to this time."""
+        with self._lock:
+            count = bisect_right(self._samples, until, key=lambda sample: sample.taken)
+            taken = self._samples[:count]
+            del self._samples[:count]
+        return taken
+
+    def _run(self, thread: int) -> None:
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
+            reader = StackReader(thread)
+            intervals = random.Random()  # The global generator is the script's.
+            for mean in chain(repeat(MEAN_SECONDS, EARLY_SAMPLES), repeat(LATER_SECONDS)):
+                if self._is_stopped:
+                    break
+                self._sample(reader, intervals.expovariate(1 / mean), intervals.uniform(*AIMING_SECONDS), mean)
+        except Exception as error:
+            log.warning("stacks are no longer sampled, so findings will name no lines: %r", error)
+
+    def _sample(self, reader: StackReader, pause: float, aiming: float, mean: float) -> None:
+        """Wait, and take one sample. Its weight includes the time for which a native call has kept the GIL."""
+        switches = _switches()
+        due = time.perf_counter() + pause
+        time.sleep(pause)
+        taken = time.perf_counter()
+        weight = mean + taken - due
+        if taken - due < sys.getswitchinterval():
+            # A thread gets the GIL where the script releases it, so short stretches of Python would never be sampled.
+            switches = _switches()
+            due = taken + aiming
+            self._usual_interval = sys.getswitchinterval()
+            sys.setswitchinterval(PROMPT_SECONDS)
+            time.sleep(aiming)
+            self._restore_interval()
+            weight += time.perf_counter() - taken
+            taken = time.perf_counter()
+        # Sleeping gives up the CPU once, and waiting for the GIL does so again.
+        ran_python = _switches() > switches + 1 if switches else taken - due > sys.getswitchinterval()
+        clock = self._clock
+        phase = clock.phase
+        state = clock.has_gradients, clock.is_evaluating, self.loaders.state
+        stack = reader.read()
+        is_idle = clock.is_device_idle()
+        if phase == "data":
+            stack += self.loaders.stack() if awaits_loader(stack) else ()
+        sample = Sample(due, taken, weight, stack, phase, ran_python, *state, is_idle)
+        with self._lock:
+            self._samples.append(sample)
+            if len(self._samples) == MAX_SAMPLES:
+                self._samples = _resampled(self._samples, MAX_SAMPLES // 2)
+
+    def _restore_interval(self) -> None:
+        if math.isclose(sys.getswitchinterval(), PROMPT_SECONDS):  # Otherwise the script has just set its own.
+            sys.setswitchinterval(self._usual_interval + 1e-7)  # It is rounded down to microseconds.
+
+
+def _resampled(samples: list[Sample], count: int) -> list[Sample]:
+    """Return the samples at `count` evenly spaced moments, which stand for the same time."""
+    ends = list(accumulate(sample.seconds for sample in samples))
+    each = ends[-1] / count
+    offset = random.Random().random()  # A fixed one would favour the same samples every time.
+    return [
+        samples[bisect_right(ends, (n + offset) * each, hi=len(ends) - 1)]._replace(seconds=each) for n in range(count)
+    ]
+
+
+def _switches() -> int:
+    """Return how often this thread has given up its CPU, or 0 if the system does not count that."""
+    if sys.platform == "linux":
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+    return 0

@@ -1,0 +1,181 @@
+"""Turn each step into metrics and a report row, in the control client's thread."""
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from paceline.base._torch import device as devices
+from paceline.base.transport.messages import Number
+from paceline.diagnosis.probe import collector_pauses
+from paceline.diagnosis.probe.collector_pauses import Pause
+from paceline.diagnosis.probe.input_checksums import StepInputs
+from paceline.diagnosis.probe.phase_clock import Step
+from paceline.diagnosis.probe.sample_totals import SampleTotals
+from paceline.diagnosis.probe.stack_sampler import StackSampler
+from paceline.diagnosis.records.reported_samples import ReportedSamples
+from paceline.diagnosis.records.reported_step import BETWEEN, ReportedStep
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core.diagnosis.analysis import WARM_UP_STEPS
+from paceline_core.reporting.metric_series import Metric
+
+LATEST_STEPS = 5
+
+
+class LastStep(NamedTuple):
+    """The outcome of a step.
+
+    `version` is the number of updates that the model now holds, and `staleness` the delay of this worker's gradient in
+    updates. `accepted` is False if the gradient was rejected, for `reason`.
+    """
+
+    version: int
+    staleness: int
+    accepted: bool
+    reason: str
+
+
+@dataclass(slots=True)
+class StepRow:
+    """A finished step. The training thread creates it, and `Reporter.take` completes it with `settle`."""
+
+    number: int
+    step: Step
+    last: LastStep
+    latency: float  # Seconds.
+    traffic: tuple[int, int]  # Payload bytes sent and received so far.
+    sending: float = 0.0  # The share of the wait during which this worker was still sending.
+    norm: Any = None  # The gradient norm, if it was sampled in this step.
+    loss: Any = None
+    inputs: StepInputs | None = None  # The model's inputs, if they were sampled in this step.
+    samples: int = 0
+    size: int = 0  # The elements of the model's input tensors.
+    server: float = 0.0  # Seconds that the latest update took on the slowest server.
+    ran: Callable[[Step], None] | None = None  # Receives a step of a device, once its true times are known.
+    queued: Step = field(init=False)  # With the times of the host.
+    ended: float = field(init=False)  # Unix time.
+    phases: dict[str, float] = field(init=False)  # Seconds.
+
+    def wait(self) -> None:
+        """Wait until the device has finished the step."""
+        if (marks := self.step.device) is not None:
+            marks.wait()
+
+    def settle(self) -> bool:
+        """Compute the phases. Return False if the device has not finished the step."""
+        self.queued = self.step
+        if (marks := self.step.device) is not None:
+            if not marks.is_finished():
+                return False
+            self.latency = marks.latency() or self.latency
+            self.step = self.step.as_run()
+            if self.ran is not None:
+                self.ran(self.step)
+        self.ended = time.time() - (time.perf_counter() - self.step.end)
+        phases = self.step.phases()
+        if self.sending:
+            moved = self.sending * phases.get("wait", 0.0)
+            phases["wait"] = phases.get("wait", 0.0) - moved
+            phases["send"] = phases.get("send", 0.0) + moved
+        self.phases = phases
+        return True
+
+
+class StepMetrics:
+    """The recorder of a worker's step metrics."""
+
+    def __init__(
+        self,
+        instruments: Instruments,
+        device: torch.device,
+        gradient_bytes: int,
+        sampling: tuple[StackSampler, SampleTotals] | None = None,
+    ) -> None:
+        self._sampling = sampling
+        self.latest: Sequence[StepRow] = ()  # The steps of the latest report that had any.
+        self._metrics = instruments
+        self._device = device
+        self._gradient_bytes = gradient_bytes
+        self._traffic = (0, 0)
+        self._pauses = collector_pauses.of_process()
+        self._pauses.follow(device)
+        self._reported = 0  # Steps.
+
+    def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
+        """Record settled steps, and return their report rows."""
+        if rows:
+            self._count(rows)
+            self.latest = rows[-LATEST_STEPS:]
+        pauses = self._pauses.recent()
+        warm_up = WARM_UP_STEPS - self._reported
+        self._reported += len(rows)
+        reported = [
+            _report_row(row, self._pauses.while_idle(row.queued, row.step, pauses), is_warm_up=index < warm_up)
+            for index, row in enumerate(rows)
+        ]
+        if self._sampling is not None:
+            sampler, totals = self._sampling
+            for row, step in zip(rows, reported, strict=True):
+                samples = sampler.take(row.queued.end)
+                if not step.is_warm_up:
+                    totals.add(row.queued, step.work(), samples, pauses, row.step.waits if sampler.is_on else {})
+        metrics.count_steps(self._metrics, reported)
+        return reported
+
+    def take_samples(self) -> ReportedSamples | None:
+        """Return the sampled stacks of the steps since the last call."""
+        return None if self._sampling is None else ReportedSamples.of(self._sampling[1].take())
+
+    def _count(self, rows: Sequence[StepRow]) -> None:
+        instruments = self._metrics
+        moved = [0, 0]
+        for row in rows:
+            moved = [m + max(0, new - old) for m, new, old in zip(moved, row.traffic, self._traffic, strict=True)]
+            self._traffic = row.traffic
+            if row.norm is not None:
+                self._number("gradient", metrics.NORM, float(row.norm))
+        for direction, amount in zip(("sent", "received"), moved, strict=True):
+            instruments.add(metrics.BYTES, amount, direction)
+        instruments.add(metrics.RAW_BYTES, self._gradient_bytes * len(rows))
+
+    def reported(self, values: Mapping[str, Any]) -> dict[str, Number]:
+        """Record the values that the script reported, and return them as numbers."""
+        numbers = {name: Number(value) for name, value in values.items()}
+        if "loss" in numbers:
+            self._number("loss", metrics.LOSS, numbers["loss"])
+        for state, size in devices.memory_use(self._device).items():
+            self._metrics.set(metrics.MEMORY, size, state)
+        return numbers
+
+    def _number(self, where: str, gauge: Metric, value: float) -> None:
+        if math.isfinite(value):
+            self._metrics.set(gauge, value)
+        else:
+            self._metrics.add(metrics.NONFINITE, 1, where)
+
+
+def _report_row(row: StepRow, pauses: Sequence[Pause], is_warm_up: bool) -> ReportedStep:
+    """Return a step's report row."""
+    return ReportedStep(
+        step=row.number,
+        version=row.last.version,
+        time=row.ended,
+        latency=row.latency,
+        wall=row.step.wall,
+        phases=row.phases,
+        staleness=row.last.staleness,
+        accepted=row.last.accepted,
+        reason=row.last.reason,
+        loss=None if row.loss is None else Number(row.loss),
+        inputs=None if row.inputs is None else row.inputs.checksum(),
+        between=sum(end - start for phase, start, end in row.step.intervals() if phase == BETWEEN),
+        paused=dict(collector_pauses.by_phase(row.step, pauses)),
+        samples=row.samples,
+        size=row.size,
+        server=row.server,
+        is_warm_up=is_warm_up,
+    )

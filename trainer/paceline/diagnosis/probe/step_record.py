@@ -1,0 +1,100 @@
+"""Record each step: a report row, a trace entry, and the result of paceline.last_step()."""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+
+from paceline.base._torch.device import Readback
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis.probe.phase_clock import Step
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.reporter import Reporter
+from paceline.diagnosis.probe.step_metrics import LastStep, StepRow
+from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.telemetry import metrics
+
+NORM_SECONDS = 5.0  # The interval between samples of the gradient norm, which costs a pass over the gradients.
+
+
+class StepRecords:
+    """The recorder of finished steps. It does as little as possible, because it runs in the training thread."""
+
+    def __init__(self, telemetry: WorkerTelemetry, reporter: Reporter, observer: Observer) -> None:
+        self._metrics = telemetry.metrics
+        self._clock = telemetry.clock
+        self._injected_delay = telemetry.injected_delay
+        self._trace = telemetry.trace
+        self._load = telemetry.load
+        self._after_step = telemetry.after_step
+        self._reporter = reporter
+        self._observer = observer
+        self._norm_at = 0.0
+        self._norm: Any = None
+        self.last: LastStep | None = None
+
+    def finish(
+        self,
+        number: int,
+        last: LastStep,
+        latency: float,
+        traffic: tuple[int, int],
+        sending: float = 0.0,
+        server: float = 0.0,
+    ) -> None:
+        """Record step `number`, with its gradient latency in seconds and the share of its wait spent `sending`.
+
+        `traffic` is the payload bytes sent and received since the start or the last reconnect, and `server` the
+        seconds that the latest update took on the slowest server.
+        """
+        self.last = last
+        self._record(number, last, latency, traffic, sending, server)
+        self._observer.step_ended()
+        for hook in self._after_step:
+            hook(number)
+
+    @fail_safe("steps")
+    def _record(
+        self, number: int, last: LastStep, latency: float, traffic: tuple[int, int], sending: float, server: float
+    ) -> None:
+        step = self._clock.end_step()
+        row = StepRow(number, step, last, latency, traffic, sending, self._norm)
+        row.inputs = self._observer.inputs.end_step()
+        row.samples, batch_size = self._load.end_step()
+        row.size = self._observer.input_size or batch_size  # A framework may never call the model itself.
+        row.server = server
+        slept = self._injected_delay.step_ended()
+        if step.device is None:
+            self._ran(number, slept, step)
+        else:
+            row.ran = partial(self._ran, number, slept)
+        self._reporter.row(row)
+        self._norm = None
+
+    def replayed(self, number: int) -> None:
+        """Pass over a replayed step, which the lost worker has already reported."""
+        self.last = LastStep(number, 0, True, "")
+        self._observer.discard_step()
+        self._load.end_step()
+
+    def _ran(self, number: int, slept: float, step: Step) -> None:
+        self._trace.step(number, step.marks, step.end)
+        self._injected_delay.measured(step, slept)
+
+    @fail_safe("the gradient norm")
+    def sample_norm(self, parameters: Sequence[torch.Tensor], optimizer: torch.optim.Optimizer | None = None) -> None:
+        """Occasionally compute the gradient norm, which is read later without waiting for the device.
+
+        With a GradScaler, the norm is unscaled, and is not sampled in a skipped step.
+        """
+        if time.monotonic() < self._norm_at or self._metrics.level is not metrics.DETAILED:
+            return
+        self._norm_at = time.monotonic() + NORM_SECONDS
+        found_inf = getattr(optimizer, "found_inf", None)
+        scale = getattr(optimizer, "grad_scale", None)
+        gradients = [p.grad for p in parameters if p.grad is not None and p.grad.layout is torch.strided]
+        if gradients and not found_inf:
+            norm = torch.nn.utils.get_total_norm(gradients)
+            self._norm = Readback(norm if scale is None else norm / scale)

@@ -1,0 +1,117 @@
+"""Time the forward and backward passes of all models in a script that does not call Paceline."""
+
+import time
+from functools import partial
+from typing import Any
+
+import torch
+
+from paceline.base._torch import autograd
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis._torch import entry_points
+from paceline.diagnosis._torch.entry_points import End
+from paceline.diagnosis.probe.collective_waits import CollectiveWaits
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.wait_time import Waiting
+
+MAX_CALLS = 32  # Of models, that are marked in one forward phase. A script may call a cell for each token.
+CACHE_SECONDS = 2.0  # Searching a large frozen model for a trainable parameter takes milliseconds.
+
+
+class TimedPasses:
+    """The timer of passes. A forward phase starts when a trainable module is called with gradients enabled."""
+
+    def __init__(self, observer: Observer, waiting: Waiting, waits: CollectiveWaits) -> None:
+        self.uses_ddp = False
+        self.is_updating = False  # An optimizer's step is running, which may call a closure.
+        self._observer = observer
+        self._clock = observer.clock
+        self._waiting = waiting
+        self._waits = waits
+        self._calls = 0
+        self._trainable: dict[tuple[int, type], bool] = {}
+        self._cached_at = 0.0
+        self._awaits_nested = False
+        entry_points.observe(entry_points.MODULE_CALL, self._forward)
+        entry_points.observe(entry_points.BACKWARD, self._backward, nested=True)
+
+    @fail_safe("forward passes")
+    def _forward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+        clock = self._clock
+        if not clock.is_training_thread():
+            return None
+        if clock.phase in ("data", "backward"):  # It is a transform, or activations are recomputed.
+            return _skip_layers
+        if not torch.is_grad_enabled():
+            clock.evaluation_called()
+            return _skip_layers
+        self._calls = self._calls + 1 if clock.phase == "forward" else 0
+        if self._calls >= MAX_CALLS or not self._is_trainable(arguments[0]):
+            return _skip_layers
+        self._observer.forward_begins((arguments[1:], keywords), is_slowed=not self._calls)
+        return self._forward_ended
+
+    @fail_safe("forward passes")
+    def _forward_ended(self, _: Any) -> None:
+        if self._clock.is_on_device and self._clock.phase == "forward":
+            self._clock.enter("forward")  # The script's next lines cost nothing until the device has got here.
+
+    def _is_trainable(self, module: torch.nn.Module) -> bool:
+        if (now := time.perf_counter()) > self._cached_at + CACHE_SECONDS:
+            self._cached_at = now
+            self._trainable.clear()
+        if (key := (id(module), type(module))) not in self._trainable:
+            self._trainable[key] = is_trainable(module)
+        return self._trainable[key]
+
+    @fail_safe("backward passes")
+    def _backward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+        clock = self._clock
+        accumulates = keywords.get("accumulate_grad", True)  # torch.autograd.grad does not.
+        may_wait = self.uses_ddp and accumulates
+        if autograd.is_in_backward():  # With reentrant checkpoints, DDP may wait at the end of an inner pass.
+            if not may_wait:
+                return None
+            autograd.when_computed(arguments[0], self._nested_computed)
+            return self._nested_ended
+        if not clock.is_training_thread() or clock.phase == "data":
+            return None
+        resumes_forward = clock.phase == "forward" and not accumulates
+        self._observer.read_precision(arguments[0])
+        clock.forward_called()  # A compiled function hides its models.
+        clock.enter("backward")
+        if may_wait:
+            autograd.when_computed(arguments[0], self._computed)
+        return partial(self._backward_ended, "forward" if resumes_forward else "apply" if self.is_updating else "other")
+
+    @fail_safe("waits for gradients")
+    def _computed(self) -> None:
+        self._clock.gradient_ready(time.perf_counter() - self._clock.waited)
+        self._waiting.begin()  # DDP's callback comes next, and waits for the other workers.
+        self._waits.has_waited = True
+
+    @fail_safe("backward passes")
+    def _backward_ended(self, following: str, _: Any) -> None:
+        if self._waiting.active:
+            self._waiting.end()
+        elif not self.uses_ddp:  # Any gradients were reduced during backward, and those waits count as latency.
+            self._clock.gradients_reduced()
+        if self._clock.phase != following:
+            self._clock.enter(following)
+
+    def _nested_computed(self) -> None:
+        self._awaits_nested = bool(self._waits.begin())
+
+    def _nested_ended(self, _: Any) -> None:
+        if self._awaits_nested:
+            self._awaits_nested = False
+            self._waits.end(is_listed=False)
+
+
+def is_trainable(module: torch.nn.Module) -> bool:
+    """Return True if any of the module's parameters requires gradients."""
+    return any(parameter.requires_grad for parameter in torch.nn.Module.parameters(module))
+
+
+def _skip_layers(_: Any) -> None:
+    """End a call that is observed only so that those of its layers are not."""

@@ -1,0 +1,45 @@
+"""Time a worker's waits for the other workers' gradients and for worker 0's buffers."""
+
+from collections.abc import Callable
+
+import torch
+
+from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis.probe.phase_hooks import Observer
+
+
+class Waiting:
+    """The marker of waits on the phase clock. `active` is True during one."""
+
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+        self.active = False
+        self.gradient_ready: Callable[[torch.Tensor], None] = observer.gradient_ready
+
+    def script_ended(self) -> None:
+        """Mark the end of the script's own work between backward() and step()."""
+        self._observer.check_not_captured()
+        self._observer.backward_ended()
+
+    def begin(self) -> None:
+        """Start waiting for gradients. Within a backward pass, the wait started when the last local one was ready."""
+        self._observer.clock.enter_after_gradients("wait")
+        self.active = True
+
+    def begin_buffers(self) -> None:
+        """Start waiting for worker 0's buffers."""
+        self._enter("wait")
+        self.active = True
+
+    def mark(self, is_active: bool) -> None:
+        """Mark the start or end of a wait that stays within the current phase."""
+        self.active = is_active
+
+    def end(self) -> None:
+        """End the wait. On a GPU, the stream may still be waiting."""
+        self.active = False
+        self._enter("other")
+
+    @fail_safe("waits")
+    def _enter(self, phase: str) -> None:
+        self._observer.clock.enter(phase)

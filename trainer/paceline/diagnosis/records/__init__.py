@@ -1,0 +1,1 @@
+"""What a worker reports about itself. The probe writes these types, and the analysis reads them."""

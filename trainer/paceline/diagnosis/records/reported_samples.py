@@ -1,0 +1,66 @@
+"""A worker's sampled stacks as it reports them. File and function names are untrusted text."""
+
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Annotated
+
+import msgspec
+
+from paceline.base.terminal.text import printable
+from paceline.base.transport.messages import Count, Message
+from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.measurements import Phase
+from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES, Activity, Line, Part, Samples, Stack
+
+NAME_LENGTH = 120  # Characters.
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+Frames = Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_DEPTH)]
+Place = tuple[str, Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)], str]
+BOUNDED = msgspec.Meta(max_length=MAX_ENTRIES)
+
+
+class ReportedSamples(Message, frozen=True):
+    """A `Samples` on the wire."""
+
+    steps: Count
+    seconds: Seconds
+    lines: Annotated[list[tuple[Part, Activity, Place | None, str, Seconds]], BOUNDED]
+    stacks: Annotated[list[tuple[Frames, Seconds]], BOUNDED]
+    # The rest of each `Stack`.
+    states: Annotated[list[tuple[Phase, Activity, bool, bool]], BOUNDED] = msgspec.field(default_factory=list)
+    phases: dict[Phase, Seconds] = msgspec.field(default_factory=dict)
+    is_on_device: bool = False
+
+    @classmethod
+    def of(cls, samples: Samples) -> "ReportedSamples":
+        """Return the message for these samples."""
+        lines = [
+            (part, activity, (_name(at.file), at.line, _name(at.function)) if at else None, _name(call), seconds)
+            for (part, activity, at, call), seconds in samples.lines.items()
+        ]
+        stacks = [(tuple(map(_name, stack.frames)), seconds) for stack, seconds in samples.stacks.items()]
+        states = [stack[1:5] for stack in samples.stacks]
+        return cls(samples.steps, samples.seconds, lines, stacks, states, dict(samples.phases), samples.is_on_device)
+
+    def samples(self) -> Samples:
+        """Return the samples, with short, printable names."""
+        lines = {
+            Line(part, activity, at and Location(_name(at[0]), at[1], _name(at[2])), _name(call)): seconds
+            for part, activity, at, call, seconds in self.lines
+        }
+        states = chain(self.states, repeat(Stack(())[1:5]))  # Earlier releases report none.
+        stacks = {
+            Stack(tuple(map(_name, frames)), *state): seconds
+            for (frames, seconds), state in zip(self.stacks, states, strict=False)
+        }
+        return Samples(self.steps, self.seconds, lines, stacks, self.phases, self.is_on_device)
+
+
+def _name(text: str) -> str:
+    return _shared(text[-NAME_LENGTH:])
+
+
+@lru_cache(maxsize=10_000)
+def _shared(text: str) -> str:
+    """Return one copy of a name for all workers."""
+    return printable(text)

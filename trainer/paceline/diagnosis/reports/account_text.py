@@ -1,0 +1,46 @@
+"""The account in words."""
+
+from paceline.diagnosis.reports.formatting import duration
+from paceline_core.diagnosis.account import Account, Entry, Resource
+from paceline_core.diagnosis.analysis import WARM_UP_STEPS
+from paceline_core.status import GoodputStatus
+
+SHOWN_SHARE = 0.03
+SHOWN_ENTRIES = 8
+
+
+def lines(account: Account, steps: int, spent: GoodputStatus | None) -> list[str]:
+    """Return the account as the summary begins with it. `steps` is the number of the last step."""
+    entries = shown(account)
+    width = max((len(phase(entry, account)) for entry in entries), default=0)
+    rows = [f"{entry.share:5.0%}  {phase(entry, account):{width}}   {function(entry)}".rstrip() for entry in entries]
+    return [headline(account, steps, spent), *rows, *(f"note: {note}" for note in account.notes)]
+
+
+def headline(account: Account, steps: int, spent: GoodputStatus | None) -> str:
+    """Say how many steps there were since the last start, and how much of the run they cover."""
+    text = f"{min(steps, account.steps + WARM_UP_STEPS):,} steps of {duration(account.step_seconds)}"
+    if spent is not None and spent.seconds > 0:
+        outside = {reason: spent.lost.get(reason, 0.0) / spent.seconds for reason in ("startup", "restart", "shutdown")}
+        rest = ", ".join(f"{reason} {share:.0%}" for reason, share in outside.items() if share >= SHOWN_SHARE)
+        text += f", which cover {max(0.0, 1 - sum(outside.values())):.0%} of the run" + (f" ({rest})" if rest else "")
+    if account.device_idle is not None:
+        text += f"; the GPU waits for the host for {account.device_idle:.0%} of a step"
+    return text
+
+
+def shown(account: Account) -> list[Entry]:
+    """Return the entries that are worth a line."""
+    return [entry for entry in account.entries[:SHOWN_ENTRIES] if entry.share >= SHOWN_SHARE]
+
+
+def phase(entry: Entry, account: Account) -> str:
+    """Return an entry's phase, and whether a device is idle in it."""
+    return entry.phase + (", GPU idle" if account.device_idle is not None and entry.resource == Resource.HOST else "")
+
+
+def function(entry: Entry) -> str:
+    """Return an entry's function with the user's line."""
+    if entry.function == "<module>" or not entry.line:
+        return entry.line or entry.function
+    return f"{entry.function}, from {entry.line}"

@@ -1,0 +1,181 @@
+"""Compare runs side by side: their results, their overlaid curves and the differences in their manifests."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from paceline.diagnosis.reports import formatting
+from paceline.diagnosis.reports.charts import axes, svg_chart
+from paceline.diagnosis.reports.charts.downsampling import Point
+from paceline.diagnosis.reports.charts.svg_chart import Bar, Chart, Line
+from paceline.diagnosis.reports.sections import Facts, Section
+from paceline_core.diagnosis.attribution import PHASES
+
+MAX_RUNS = 8  # Maximum number of runs; the stylesheet has this many colours.
+SAME_RATE = 0.02  # Relative difference below which two rates are reported as equal.
+
+
+@dataclass(frozen=True)
+class ComparedRun:
+    """One run in a comparison. `letter` identifies it on the page."""
+
+    letter: str
+    name: str
+    phase: str
+    kind: str
+    seconds: float | None
+    weights: str | None  # SHA-256 of the weights.
+    is_whole: bool  # The run did not resume from a checkpoint, so all of its steps are known.
+    facts: Facts
+
+    @property
+    def label(self) -> str:
+        """Return the run's name, prefixed with its letter."""
+        return f"{self.letter}: {self.name}"
+
+    @property
+    def steps(self) -> int:
+        """Return the total number of steps of all workers."""
+        return sum(worker.steps for worker in self.facts.steps.workers.values())
+
+    @property
+    def rate(self) -> float | None:
+        """Return the combined throughput of all workers, in batches per second."""
+        return self.steps / self.facts.steps.seconds if self.steps and self.facts.steps.seconds > 0 else None
+
+    @property
+    def losses(self) -> list[Point]:
+        """Return the loss curve over time."""
+        return self.facts.steps.loss.points("loss")
+
+    @property
+    def last_loss(self) -> float | None:
+        """Return the final loss, or None if it was not finite or the script reported none."""
+        return None if self.has_diverged or not self.losses else self.losses[-1].mean
+
+    @property
+    def has_diverged(self) -> bool:
+        """Return True if any worker's last loss was not finite."""
+        status = self.facts.status
+        return status is not None and any(w.loss is None and w.loss_not_finite for w in status.workers)
+
+    @property
+    def phases(self) -> dict[str, float]:
+        """Return the mean seconds per step of each phase, over all workers."""
+        workers = self.facts.steps.workers.values()
+        return {phase: sum(worker.phases[phase] for worker in workers) / self.steps for phase in PHASES}
+
+
+def title(runs: Sequence[ComparedRun]) -> str:
+    """Return the runs' names, formatted as `a, b and c`."""
+    *others, last = (run.name for run in runs)
+    return f"{', '.join(others)} and {last}"
+
+
+def headline(runs: Sequence[ComparedRun]) -> list[str]:
+    """Return sentences that compare each other run with the first."""
+    first, *others = runs
+    sentences = []
+    for run in others:
+        if first.rate and run.rate:
+            ratio = run.rate / first.rate
+            factor = "" if abs(ratio - 1) < SAME_RATE else f"{ratio:.2f} times "
+            sentences.append(f"{run.letter} processed {factor}as many batches per second as {first.letter}")
+        if first.weights and first.weights == run.weights:
+            sentences.append(f"the weights of {first.letter} and {run.letter} are the same, bit for bit")
+    return [formatting.sentence(text) for text in sentences]
+
+
+def figures(runs: Sequence[ComparedRun]) -> Section:
+    """Return the table of the runs' results."""
+    target = max((loss for run in runs if (loss := run.last_loss) is not None), default=None)
+    reported = dict.fromkeys(name for run in runs for name in _reported(run) if name != "loss")
+    rows: list[tuple[str, list[str]]] = [
+        ("result", [run.phase for run in runs]),
+        ("update", [run.kind for run in runs]),
+        ("time", [formatting.duration(run.seconds) for run in runs]),
+        ("updates", [f"{run.facts.status.updates:,}" if run.facts.status else "" for run in runs]),
+        ("batches per second", [f"{run.rate:.1f}" if run.rate else "" for run in runs]),
+        ("step time", [formatting.duration(_step(run)) for run in runs]),
+        ("final loss", [formatting.figure(run.last_loss) if run.losses or run.has_diverged else "" for run in runs]),
+        (f"time to a loss of {target or 0:.4g}", [formatting.duration(_until(run, target)) for run in runs]),
+        *((name, [_figure(run, name) for run in runs]) for name in reported),
+        ("goodput", [_goodput(run.facts) for run in runs]),
+        ("made the others wait", [_waited_for(run.facts) for run in runs]),
+        ("weights (SHA-256)", [(run.weights or "")[:12] for run in runs]),
+    ]
+    filled = [(name, *values) for name, values in rows if any(values)]
+    return Section("Results", head=("", *(run.label for run in runs)), rows=filled)
+
+
+def losses(runs: Sequence[ComparedRun]) -> Section | None:
+    """Return charts of the loss over time and over steps, or None if no run reported a loss."""
+    reported = [run for run in runs if run.losses]
+    if not reported:
+        return None
+    over_time = [(run, run.losses) for run in reported]
+    over_steps = [(run, run.facts.steps.loss_by_step.points("loss")) for run in reported]
+    seconds = max(run.facts.steps.seconds for run in reported) or 1.0
+    steps = max(points[-1].time for _, points in over_steps)
+    charts = [
+        _curves("Over time", over_time, axes.durations(seconds, ticks=10, exact=True), "s"),
+        _curves("By worker step", over_steps, axes.linear(steps, "{:,.0f}".format, ticks=10), "steps"),
+    ]
+    return Section("Loss", charts=charts)
+
+
+def phases(runs: Sequence[ComparedRun]) -> Section | None:
+    """Return the breakdown of each run's step time by phase, or None if no run made a step."""
+    with_steps = [run for run in runs if run.steps]
+    if not with_steps:
+        return None
+    bars = [Bar(run.letter, run.phases, formatting.duration(_step(run))) for run in with_steps]
+    legend = {phase: phase for phase in PHASES if any(bar.parts[phase] > 0 for bar in bars)}
+    chart = svg_chart.rows("Mean of all workers' steps", bars, formatting.duration, legend)
+    return Section("Phases of a step", charts=[chart])
+
+
+def manifests(runs: Sequence[ComparedRun], different: Sequence[tuple[str, ...]]) -> Section:
+    """Return the table of the fields in which the manifests differ."""
+    title = "Manifest differences"
+    if not different:
+        return Section(title, "Nothing.")
+    return Section(title, head=("field", *(run.label for run in runs)), rows=different)
+
+
+def _curves(caption: str, curves: Sequence[tuple[ComparedRun, list[Point]]], across: axes.Scale, unit: str) -> Chart:
+    means = [p.mean for _, points in curves for p in points]
+    lines = [Line(run.label, f"w{ord(run.letter) - ord('A')}", points) for run, points in curves]
+    return svg_chart.lines(caption, across, axes.values(min(means), max(means)), lines, "{:.4g}".format, unit)
+
+
+def _step(run: ComparedRun) -> float | None:
+    return sum(w.wall for w in run.facts.steps.workers.values()) / run.steps if run.steps else None
+
+
+def _until(run: ComparedRun, target: float | None) -> float | None:
+    """Return the seconds until the mean loss first reached `target`, or None if it never did or the run resumed."""
+    if not run.is_whole:
+        return None
+    return next((p.time for p in run.losses if target is not None and p.mean <= target), None)
+
+
+def _reported(run: ComparedRun) -> dict[str, float | None]:
+    status = run.facts.status
+    return dict(status.workers[0].reported) if status and status.workers else {}
+
+
+def _figure(run: ComparedRun, name: str) -> str:
+    reported = _reported(run)
+    return formatting.figure(reported[name]) if name in reported else ""
+
+
+def _goodput(facts: Facts) -> str:
+    spent = facts.goodput
+    return f"{spent.productive / spent.seconds:.0%}" if spent and spent.seconds > 0 else ""
+
+
+def _waited_for(facts: Facts) -> str:
+    if facts.named is not None:
+        return f"worker-{facts.named}"
+    known = facts.status and formatting.has_no_straggler(facts.strategy, len(facts.status.workers), facts.steps.rounds)
+    return "nobody" if known else ""

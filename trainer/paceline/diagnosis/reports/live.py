@@ -1,0 +1,142 @@
+"""The live page of a running training, with the report's charts for the data so far."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Any
+
+from paceline.diagnosis.reports import code_sections, formatting, heat_map, rendering, sections
+from paceline.diagnosis.reports.charts import axes, svg_chart
+from paceline.diagnosis.reports.code_profile import CodeView
+from paceline.diagnosis.reports.sections import Facts, Section
+from paceline.diagnosis.reports.step_history import REPORTED, Drawn
+from paceline.diagnosis.reports.steps_csv import WorkerSteps
+from paceline_core.spec import TrainingSpec
+from paceline_core.status import Status, WorkerStatus
+
+HERE = ("training", "finished")  # The states in which a worker counts as present.
+
+
+def page(
+    spec: TrainingSpec | None,
+    status: Status,
+    drawn: Drawn,
+    logs: Sequence[str],
+    code: Sequence[CodeView] = (),
+    notice: str = "",
+    *,
+    program: str = "",
+) -> str:
+    """Render the live page as HTML.
+
+    `logs` names the processes whose logs the page offers. An observed job has a `program` instead of a `spec`.
+    """
+    steps = drawn.curves
+    steps.workers = {w.worker: _newest(w) for w in status.workers if w.step_seconds is not None}
+    strategy = spec.mode if spec else status.strategy
+    facts = Facts(strategy, status, status.goodput, steps, is_now=True, code=code, is_observed=spec is None)
+    return rendering.render(
+        rendering.LIVE,
+        name=program or status.training,
+        kind=formatting.size(spec) if spec else formatting.observed_size(status),
+        phase=formatting.phase(status),
+        tone=_tone(status),
+        headline=[formatting.sentence(text) for text in (*_headline(status, drawn.quiet_seconds), notice) if text],
+        tiles=list(_tiles(status)),
+        sections=[section for section in _sections(facts, drawn) if section is not None],
+        logs=logs,
+        is_observed=facts.is_observed,
+        bins=formatting.duration(steps.curves.width),
+        made=f"{datetime.now().astimezone():%H:%M:%S %Z}",
+    )
+
+
+def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
+    yield sections.account(facts)
+    if facts.steps.workers:
+        yield sections.loss(facts)
+        yield _reported(facts, drawn)
+        yield sections.waiting(facts)
+        yield heat_map.section(facts)
+        yield sections.phases(facts)
+        yield code_sections.costly_lines(facts)
+        yield code_sections.flame_graphs(facts)
+        if sections.has_curves(facts, "latency"):
+            yield sections.latency(facts)
+        if facts.mode.knobs.rejects_late:
+            if sections.has_curves(facts, "staleness"):
+                curves, cut = sections.over_time(facts, "staleness", "By worker, over time")
+                yield Section("Staleness", "A gradient's age, in updates.", [curves], note=cut)
+            yield sections.rejections(facts)
+    yield sections.workers(facts)
+    yield sections.time_spent(facts.goodput, "Available after the first update.")
+
+
+def _reported(facts: Facts, drawn: Drawn) -> Section | None:
+    """Return one chart for each value that the script reports other than the loss."""
+    charts = []
+    for name in drawn.reported:
+        if not (points := facts.steps.curves.points((REPORTED, name))):
+            continue  # The value is new and has no points yet.
+        up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
+        line = svg_chart.Line(name, "mean", points, band=True)
+        charts.append(svg_chart.lines(name, sections.across(facts), up, [line], "{:.4g}".format))
+    return Section("Reported", charts=charts) if charts else None
+
+
+def _newest(worker: WorkerStatus) -> WorkerSteps:
+    """Extrapolate a worker's totals, as if all its steps had been like its most recent ones."""
+    steps = max(1, worker.applied + worker.rejected)
+    phases = Counter({phase: seconds * steps for phase, seconds in worker.phases.items()})
+    return WorkerSteps(
+        steps,
+        sum(phases.values()),
+        lag=worker.lag_seconds or 0.0,
+        phases=phases,
+        rejected=Counter(worker.rejected_by_reason),
+    )
+
+
+def _headline(status: Status, quiet: float | None) -> list[str]:
+    sentences = [formatting.missing(status) or formatting.phase(status)]
+    gone = [w.name for w in status.workers if w.away or w.state == "lost"]
+    if gone:
+        sentences.append(f"not connected: {', '.join(gone[:5])}{', ...' if len(gone) > 5 else ''}")
+    sentences += formatting.sentences(formatting.diagnosis_of(status))
+    sentences += [
+        f"{w.name} is {' and '.join(w.verdicts)}" for w in status.workers if w.verdicts and not status.verdict
+    ]
+    if status.is_stalled:
+        sentences.append("no recent update" if quiet is None else f"no update for {formatting.duration(quiet)}")
+    if not (status.version or status.missing or status.finished):
+        sentences.append("no update yet")
+    if status.version and len(sentences) == 1:
+        sentences.append(formatting.nobody(status.strategy, len(status.workers), status.rounds))
+    return sentences + status.shortfalls + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+
+
+def _tone(status: Status) -> str:
+    if any(w.away or w.state == "lost" for w in status.workers) or status.loss_not_finite or status.weights_not_finite:
+        return "bad"
+    if status.findings or any(w.verdicts for w in status.workers) or status.is_stalled:
+        return "warn"
+    return "plain" if status.missing or not status.version else "good"
+
+
+def _tiles(status: Status) -> Iterator[tuple[str, Any]]:
+    """Yield the headline figures as (label, value)."""
+    yield "updates", f"{status.updates:,}"
+    if status.updates_a_second is not None:
+        yield "updates per second", f"{status.updates_a_second:.3g}"
+    if samples := sum(w.samples_a_second or 0.0 for w in status.workers if w.state == "training"):
+        yield "samples per second", f"{samples:,.0f}" if samples >= 100 else f"{samples:.3g}"
+    losses = [w.loss for w in status.workers if w.loss is not None]
+    if losses:
+        yield "loss", f"{sum(losses) / len(losses):.4g}"
+    yield "workers", f"{sum(w.shown_state in HERE for w in status.workers)} of {len(status.workers)}"
+    if status.eta_seconds:
+        yield "left", formatting.time_left(status.eta_seconds).removesuffix(" left")
+    if status.goodput and status.goodput.seconds > 0:
+        yield "goodput", f"{status.goodput.productive / status.goodput.seconds:.0%}"
+    if status.checkpoint and status.checkpoint.step is not None:
+        yield "saved", f"step {status.checkpoint.step:,}"

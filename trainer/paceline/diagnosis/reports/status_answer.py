@@ -1,0 +1,82 @@
+"""Make /status and other responses safe to display, because they may come from an untrusted pod."""
+
+from collections.abc import Sequence
+from typing import Annotated, Any, TypeVar, cast
+
+import msgspec
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+
+from paceline.base.terminal.text import printable
+from paceline_core.bounds import GREATEST, MAX_COUNT
+from paceline_core.errors import SpecError
+from paceline_core.status import Status, WorkerStatus
+
+MAX_ROWS = 40  # Maximum rows in the worker table.
+MESSAGE_CHARACTERS = 2000
+MESSAGES = frozenset({"message", "error", "evidence", "advice", "node", "notes"})  # Fields that may be that long.
+SCRIPT_VALUES = frozenset({"loss", "reported"})  # Fields that may hold any float.
+Part = TypeVar("Part")
+
+
+def _known(value: Any) -> Any:
+    """Map a float that is NaN or out of range, such as the mean of no values, to None."""
+    return None if isinstance(value, float) and not abs(value) <= GREATEST else value
+
+
+Clean = Annotated[str, AfterValidator(printable)]
+Message = Annotated[str, AfterValidator(lambda text: printable(text, MESSAGE_CHARACTERS))]
+Number = Annotated[float, Field(ge=-GREATEST, le=GREATEST, allow_inf_nan=False)]
+NumberOrNone = Annotated[Number | None, BeforeValidator(_known)]
+Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
+
+
+class Answer(BaseModel):
+    """A part of a response. Fields that this version does not know are ignored."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+
+def read(data: Any, where: str) -> Status:
+    """Parse a status response from the source named `where`. Raises SpecError if it is invalid."""
+    try:
+        return cast(Status, _displayable(Status.from_json(data)))
+    except ValueError as error:
+        raise SpecError([f"{where}: returned an invalid status ({printable(str(error))})"]) from None
+
+
+def read_part(kind: type[Part], data: Any) -> Part:
+    """Parse a part of a status that another document holds. Raises ValueError if it is invalid."""
+    try:
+        return cast(Part, _displayable(msgspec.convert(data, kind)))
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+
+
+def _displayable(value: Any, field: str = "") -> Any:
+    """Return a copy of a decoded value with short, printable texts, and with None for measurements out of range."""
+    if value is None or isinstance(value, int):
+        return value
+    if isinstance(value, float):
+        return value if field in SCRIPT_VALUES else _known(value)
+    if isinstance(value, str):
+        return printable(value, MESSAGE_CHARACTERS) if field in MESSAGES else printable(value)
+    if isinstance(value, dict):
+        return {printable(key): _displayable(item, field) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return tuple(_displayable(item, field) for item in value)
+    names = value.__struct_fields__ if isinstance(value, msgspec.Struct) else value.__dataclass_fields__
+    return type(value)(**{name: _displayable(getattr(value, name), name) for name in names})
+
+
+def selection(
+    workers: Sequence[WorkerStatus], by_lag: bool, rows: int = MAX_ROWS
+) -> tuple[list[WorkerStatus], list[WorkerStatus]]:
+    """Split the workers into those to show and the rest. If not all fit, the worst are shown, in either sort order.
+
+    Lost workers rank worst, then those with the most lag, then those with the longest step time. The step time decides
+    if updates do not wait for all workers, because there is no lag then.
+    """
+    ordered = sorted(workers, key=lambda w: (w.state != "lost", -(w.lag_seconds or 0.0), -(w.step_seconds or 0.0)))
+    shown = ordered[:rows]
+    rest = ordered[rows:]
+    return (shown if by_lag else sorted(shown, key=lambda w: w.worker)), rest

@@ -1,0 +1,87 @@
+"""The web page for watching a training, and its links to the logs. Served by shard 0 or the coordinator."""
+
+import re
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from paceline.base.files import bounded_reading
+from paceline.base.terminal.text import printable_lines
+from paceline.diagnosis.reports import status_answer
+from paceline.diagnosis.reports.code_profile import CodeProfile
+from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.telemetry.http_pages import Html, Page
+from paceline_core.errors import SpecError
+from paceline_core.lifecycle.launch import Launch, replicas
+from paceline_core.status import Status
+
+ENDPOINTS = "endpoints.json"  # In the run folder, which only its owner can read.
+OWN_PATH = re.compile(r"/[\w-]{16,}/")  # Too long to guess.
+LOG_LINES = 200
+MAX_LOGS = 200
+FRESH_SECONDS = 1.5  # How long a page is cached, because rendering takes time from the server's work.
+
+
+class WatchPage:
+    """The watch page of one training: a public version and, with a run folder, a private one that links to the logs."""
+
+    def __init__(
+        self,
+        launch: Launch,
+        status: Callable[[], Status],
+        history: StepHistory,
+        code: Callable[[], dict[str, Any]] = dict,
+    ) -> None:
+        self._spec = launch.spec
+        self._status = status
+        self._history = history
+        self._code = code
+        self._folder = Path(launch.output) if launch.output else None
+        self._private = _private_path(self._folder)
+        # The render time and the page, keyed by whether it links to the logs.
+        self._made: dict[bool, tuple[float, Html]] = {}
+        self._logs = [f"{role}-{ordinal}" for role, ordinal in replicas(launch.spec)][:MAX_LOGS]
+
+    @property
+    def pages(self) -> Mapping[str, Page]:
+        """Return the pages by path, for `http_pages.serve`."""
+        private: dict[str, Page] = {self._private: partial(self._page, logs=True)} if self._private else {}
+        return {"/": partial(self._page, logs=False), **private}
+
+    def log(self, path: str) -> bytes | None:
+        """Return the tail of a process's log, or None if `path` does not name one."""
+        name = path.removeprefix(f"{self._private}log/")
+        if not self._private or self._folder is None or name == path or name not in self._logs:
+            return None
+        try:
+            return printable_lines(bounded_reading.end(self._folder, f"logs/{name}.log"), LOG_LINES).encode()
+        except SpecError as error:
+            return str(error).encode()
+
+    def _page(self, logs: bool) -> Html:
+        rendered_at, page = self._made.get(logs, (0.0, None))
+        if page is None or time.monotonic() - rendered_at > FRESH_SECONDS:
+            page = self._make(logs)
+            self._made[logs] = time.monotonic(), page
+        return page
+
+    def _make(self, logs: bool) -> Html:
+        from paceline.diagnosis.reports import live, rendering  # Imported late: most trainings are never watched.
+
+        status = status_answer.read(self._status().to_json(), "this training")
+        code = CodeProfile.model_validate(self._code()).views
+        with self._history.drawn() as drawn:
+            return Html(live.page(self._spec, status, drawn, self._logs if logs else (), code), rendering.policy())
+
+
+def _private_path(folder: Path | None) -> str:
+    """Return the private page's path as `paceline run` recorded it, or an empty string."""
+    try:
+        endpoints = bounded_reading.json_object(folder, ENDPOINTS) if folder else None
+    except SpecError:
+        return ""
+    path = urlsplit(str((endpoints or {}).get("watch"))).path
+    return path if OWN_PATH.fullmatch(path) else ""

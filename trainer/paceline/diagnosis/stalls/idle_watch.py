@@ -1,0 +1,67 @@
+"""Tell from another thread how long a worker has made no progress, and where it stands."""
+
+import threading
+import time
+
+from paceline.diagnosis._torch import collective_waits, flight_recorder, thread_stacks
+from paceline.diagnosis._torch.code_sites import Owner
+from paceline.diagnosis.probe.loader_samples import LoaderSamples
+from paceline.diagnosis.probe.phase_clock import PhaseClock
+from paceline.diagnosis.stalls import own_stacks
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core.failures.states import Traffic
+
+
+class IdleWatch:
+    """The idle time of one worker. Progress is a change of phase or a new collective, so an evaluation can count."""
+
+    def __init__(self, clock: PhaseClock, loaders: LoaderSamples, node: str, report_seconds: float) -> None:
+        self._loaders = loaders
+        self._node = node
+        self._traffic: Traffic | None = None
+        self._traffic_due = 0.0  # In idle seconds. Reading it is slow, so the intervals double.
+        self._clock = clock
+        self._report_seconds = report_seconds
+        self._progress: object = None
+        self._frames: list[thread_stacks.Frame] = []
+        self._progressed = 0.0
+        self._moved = 0.0  # When the stack last changed.
+
+    def poll(self, thread: int, has_hidden_waits: bool, other_work: object) -> tuple[float, IdleReport | None]:
+        """Return the idle seconds, and a report from `report_seconds` on. A change of `other_work` is progress too."""
+        now = time.monotonic()
+        progress = self._clock.since, collective_waits.operation_count(), other_work
+        if progress != self._progress:
+            self._progress = progress
+            self._progressed = self._moved = now
+            self._traffic_due = 0.0
+            return 0.0, None
+        idle = now - self._progressed
+        threads = thread_stacks.of_all_threads()
+        frames = threads.get(thread, [])
+        if frames != self._frames:
+            self._frames = frames
+            self._moved = now
+        if idle < self._report_seconds:
+            return idle, None
+        waiting = own_stacks.is_waiting(frames, has_hidden_waits)
+        if has_hidden_waits and idle >= self._traffic_due:
+            self._traffic = flight_recorder.read()
+            self._traffic_due = 2 * idle
+        if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
+            waiting = True
+        elif any(function == thread_stacks.AWAITS_BATCH for _, _, function in frames):
+            waiting = False
+            sites = [site for site in reversed(self._loaders.stack()) if site.owner is Owner.USER]
+            threads[thread] = [(site.file, site.line, site.function) for site in sites] + frames
+        elif not waiting and any(map(collective_waits.is_on_device, collective_waits.groups())):
+            waiting = None
+        stacks = own_stacks.select(threads, thread)
+        still = now - self._moved
+        return idle, IdleReport(idle, still, stacks, waiting, has_hidden_waits, traffic=self._traffic, node=self._node)
+
+
+def thread_to_show(training_thread: int) -> int:
+    """Return the training thread, or the main thread if that has ended."""
+    is_alive = any(thread.ident == training_thread for thread in threading.enumerate())
+    return training_thread if is_alive else threading.main_thread().ident or 0

@@ -1,0 +1,71 @@
+"""Select the stacks that a worker shows, and tell from them whether it waits for other processes."""
+
+import re
+import sysconfig
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from paceline.diagnosis._torch import thread_stacks
+from paceline.diagnosis._torch.thread_stacks import Frame
+from paceline.diagnosis.stalls import stacks
+from paceline.diagnosis.stalls.stacks import Stacks
+
+PACKAGE = f"{Path(__file__).parents[2]}/"
+STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+# The parts of Paceline in which the training thread blocks only on other processes.
+WAITS = tuple(
+    PACKAGE + part
+    for part in (
+        "training/backends/",
+        "training/control/",
+        "training/worker/preemption.py",
+        "training/_torch/gloo_work.py",
+        "diagnosis/_torch/collective_waits.py",
+        "base/transport/",
+        "base/_torch/process_groups.py",
+    )
+)
+DUMPED_THREAD = re.compile(r"(?:Current thread|Thread) 0x([0-9a-f]+) ")
+DUMPED_FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
+
+
+def select(threads: Mapping[int, Sequence[Frame]], training_thread: int) -> Stacks:
+    """Return the training thread's stack, then the other distinct ones, without those of Paceline's own threads."""
+    if training_thread not in threads:
+        return ()
+    others = [
+        tuple(frames)
+        for thread, frames in threads.items()
+        if thread != training_thread and (files := _files(frames)) and not files[-1].startswith(PACKAGE)
+    ]
+    return stacks.read([threads[training_thread], *dict.fromkeys(others)])
+
+
+def parse_dump(text: str) -> dict[int, list[Frame]]:
+    """Parse the output of faulthandler into each thread's frames."""
+    threads: dict[int, list[Frame]] = {}
+    frames: list[Frame] = []
+    for line in text.splitlines():
+        if thread := DUMPED_THREAD.match(line):
+            frames = threads.setdefault(int(thread[1], 16), [])
+        elif frame := DUMPED_FRAME.fullmatch(line):
+            frames.append((frame[1], int(frame[2]), frame[3]))
+    return threads
+
+
+def is_waiting(frames: Sequence[Frame], native: bool) -> bool | None:
+    """Return whether a thread waits for other processes, or None if that is unknown.
+
+    With `native`, any call of torch may hide a collective.
+    """
+    file = next(iter(_files(frames)), None)
+    if file is None:
+        return None
+    if file.startswith(WAITS) or thread_stacks.is_collective(file):
+        return True
+    return None if native and thread_stacks.is_in_torch(file) else False
+
+
+def _files(frames: Sequence[Frame]) -> list[str]:
+    """Return the frames' files without the standard library's, which block on behalf of their caller."""
+    return [file for file, _, _ in frames if not file.startswith(STANDARD_LIBRARY) or "-packages/" in file]

@@ -1,0 +1,1 @@
+"""Export metrics to Prometheus, and serve a process's HTTP pages."""

@@ -1,0 +1,1 @@
+"""The private APIs of Trainer and Lightning that the integrations need."""

@@ -1,0 +1,294 @@
+"""Display a run as a live table, plain lines or JSON lines."""
+
+import shlex
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from rich.console import Group
+from rich.live import Live
+from rich.markup import escape
+from rich.spinner import Spinner
+
+from paceline.base import json_text
+from paceline.base.terminal.standard_console import standard_console
+from paceline.base.terminal.text import own_command, printable
+from paceline.diagnosis.reports import account_text, formatting
+from paceline.diagnosis.reports import status_answer as answers
+from paceline.diagnosis.reports.status_answer import selection
+from paceline.diagnosis.reports.worker_table import legend, table
+from paceline_core.diagnosis.account import Account
+from paceline_core.diagnosis.findings import Finding
+from paceline_core.errors import SpecError
+from paceline_core.reporting import shortfalls
+from paceline_core.status import GoodputStatus, LossNotFinite, Status, Verdict
+
+# When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
+# every GROWS_SECONDS, up to MAX_PLAIN_SECONDS.
+PLAIN_SECONDS = 1.0
+MAX_PLAIN_SECONDS = 60.0
+GROWS_SECONDS = 60.0
+LONGEST = 5000  # Maximum characters in a line that Paceline prints.
+MAX_ADDRESSES = 8  # Maximum number of metrics addresses to list.
+
+
+class Display(Protocol):
+    """A destination for a run's output. Its methods are called from several threads."""
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Announce that the processes are starting."""
+
+    def note(self, text: str) -> None:
+        """Show an informational message."""
+
+    def line(self, name: str, line: str) -> None:
+        """Show one line of a process's output."""
+
+    def waits(self) -> None:
+        """Show that the processes do not respond yet."""
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Show the workers' state, as returned by /status."""
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Show why the run failed."""
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Show the final result."""
+
+
+class TextDisplay:
+    """A human-readable display: a live table on a terminal, and plain lines otherwise.
+
+    Each process's output thread writes lines, the `status` thread writes the progress, and the main thread the rest.
+    """
+
+    def __init__(self) -> None:
+        self._console = standard_console()
+        self._lock = threading.Lock()
+        self._live: Live | None = None
+        self._last: Status | None = None
+        self._began = self._shown = time.monotonic()
+        self._waits_since: float | None = self._began  # None while the processes respond.
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Print the run's name, folder and addresses."""
+        self._print(f"[bold]{escape(info['training'])}[/]: {escape(info['summary'])}")
+        self._print(f"run folder {_shown(info['folder'])}")
+        if info["resumed_from"]:
+            self._print(f"resumed    from step {info['resumed_step']} of {_shown(info['resumed_from'])}")
+        self._print(f"watch      {info['watch']}")
+        self._print(f"status     {info['status']}")
+        for name, address in info["metrics"].items() if len(info["metrics"]) <= MAX_ADDRESSES else ():
+            self._print(f"metrics    {address} ({name})")
+        if len(info["metrics"]) > MAX_ADDRESSES:
+            self._print(f"metrics    of all {len(info['metrics'])} processes: {_shown(info['folder'])}/endpoints.json")
+        starting = f"starting {len(info['metrics'])} processes; each takes a few seconds to import torch"
+        if not self._console.is_interactive:
+            self._print(starting)
+        else:
+            self._live = Live(Spinner("dots", starting), console=self._console, refresh_per_second=4, transient=True)
+            self._live.start()
+
+    def note(self, text: str) -> None:
+        """Print an informational message."""
+        self._print(f"[dim]{_shown(text)}[/]")
+
+    def line(self, name: str, line: str) -> None:
+        """Print a line of a process's output after its name, keeping any colours in it."""
+        self._print(f"[cyan]{escape(f'[{name}]')}[/] {escape(line)}")
+
+    def waits(self) -> None:
+        """Print a waiting message periodically. A terminal shows a spinner instead."""
+        if self._waits_since is None:
+            self._waits_since = time.monotonic()  # All processes are restarting.
+        if not self._live and self._is_due():
+            self._print(f"importing torch ({self._shown - self._waits_since:.0f} s)")
+
+    def _is_due(self) -> bool:
+        """Return True if a progress line is due. The interval grows, to keep the log of a long run short."""
+        now = time.monotonic()
+        if now - self._shown < min(MAX_PLAIN_SECONDS, PLAIN_SECONDS + (now - self._began) / GROWS_SECONDS):
+            return False
+        self._shown = now
+        return True
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Refresh the table, or print a progress line if one is due."""
+        self._waits_since = None
+        try:
+            self._last = parsed = answers.read(status, "the training")
+        except SpecError:
+            return  # A display problem must not fail the run.
+        joined = len(parsed.workers) - len(parsed.missing)
+        starting = f"{joined} of {len(parsed.workers)} workers have joined"
+        starting += "" if parsed.missing else "; waiting for the first step"
+        is_starting = bool(parsed.missing) and not parsed.finished
+        if self._live:
+            self._live.update(Spinner("dots", starting) if is_starting else self._table(parsed))
+        elif self._is_due():
+            self._print(escape(one_line(parsed) if any(w.step for w in parsed.workers) else starting))
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Show the root cause with its traceback, then the victims."""
+        self._end_live()
+        self._print("")
+        if failure.get("traceback"):
+            for line in str(failure["traceback"]).rstrip().splitlines():
+                self._print(f"[red]|[/] {_shown(line)}")
+        message = "\n  ".join(map(_shown, str(failure["message"])[:LONGEST].split("\n")))
+        self._print(f"[bold red]{_shown(failure['replica'])}[/]: {message}")
+        if failure["victims"]:
+            self._print(f"[dim]stopped as a result: {', '.join(failure['victims'])}[/]")
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Print the final table and the summary."""
+        self._end_live()
+        if self._last and any(w.step for w in self._last.workers):
+            self._print("")
+            self._console.print(self._table(self._last, final=True))
+        self._print("")
+        for line in summary(result):
+            self._print(_shown(line))
+
+    def _table(self, status: Status, final: bool = False) -> Group:
+        """Return the table of workers in rank order, limited to the worst if there are too many."""
+        shown, rest = selection(status.workers, by_lag=False)
+        return Group(
+            table(status, self._console.width, shown, title(status, final)),
+            *([formatting.rest(rest)] if rest else []),
+            legend(shown),
+        )
+
+    def _end_live(self) -> None:
+        if self._live:
+            self._live.stop()
+            self._live = None
+
+    def _print(self, text: str) -> None:
+        with self._lock:
+            self._console.print(text, soft_wrap=True)
+
+
+class JsonDisplay:
+    """A machine-readable display: one JSON object per line on standard output.
+
+    The same threads as in `TextDisplay` write to it, one object at a time.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def start(self, info: Mapping[str, Any]) -> None:
+        """Emit a `start` event."""
+        self._emit("start", info)
+
+    def note(self, text: str) -> None:
+        """Emit a `note` event."""
+        self._emit("note", {"text": text})
+
+    def line(self, name: str, line: str) -> None:
+        """Emit a `log` event."""
+        self._emit("log", {"replica": name, "line": line})
+
+    def waits(self) -> None:
+        """Emit nothing, because there is no data yet."""
+
+    def progress(self, status: Mapping[str, Any]) -> None:
+        """Emit a `progress` event."""
+        self._emit("progress", status)
+
+    def failure(self, failure: Mapping[str, Any]) -> None:
+        """Emit a `failure` event."""
+        self._emit("failure", failure)
+
+    def result(self, result: Mapping[str, Any]) -> None:
+        """Emit a `result` event."""
+        self._emit("result", result)
+
+    def _emit(self, event: str, value: Mapping[str, Any]) -> None:
+        with self._lock:
+            sys.stdout.write(json_text.dumps({"event": event, **value}) + "\n")
+            sys.stdout.flush()
+
+
+def _shown(text: str) -> str:
+    """Escape untrusted text, so that neither the terminal nor rich interprets it."""
+    return escape(printable(text.expandtabs(), LONGEST))
+
+
+def title(status: Status, final: bool = False) -> str:
+    """Return the title of the worker table."""
+    parts = [f"{status.training}: {status.strategy}", f"{status.updates} updates"]
+    if status.updates_a_second is not None and not final:
+        parts[-1] += f", {status.updates_a_second:.3g} per second"
+    losses = [w.loss for w in status.workers if w.loss is not None]
+    if losses:
+        parts.append(f"loss {formatting.number(sum(losses) / len(losses))}")
+    if (eta := status.eta_seconds) and not final:
+        parts += [formatting.progress_bar(status), formatting.time_left(eta)]
+    return ", ".join(parts)
+
+
+def one_line(status: Status) -> str:
+    """Summarize all workers in one line."""
+    workers = status.workers
+    losses = [w.loss for w in workers if w.loss is not None]
+    parts = [formatting.steps(status)]
+    if losses:
+        parts.append(f"loss {formatting.number(sum(losses) / len(losses))}")
+    if status.is_stalled:
+        parts.append("no update in the last seconds")
+    parts += [f"{w.name} {formatting.note(w)}" for w in workers if formatting.note(w)]
+    if rejected := sum(w.rejected for w in workers):
+        parts.append(f"{rejected} rejected")
+    if status.eta_seconds:
+        parts.append(formatting.time_left(status.eta_seconds))
+    return ", ".join(parts)
+
+
+def summary(result: Mapping[str, Any]) -> list[str]:
+    """Return the lines that are printed at the end of a run."""
+    when = "in" if result["result"] == "Succeeded" else "after"
+    lines = [f"{result['result']} {when} {result['duration_seconds']:.1f} s"]
+    if result.get("account"):
+        spent = answers.read_part(GoodputStatus, result["goodput"]) if result.get("goodput") else None
+        steps = max((worker.get("step", 0) for worker in result["workers"]), default=0)
+        lines += account_text.lines(answers.read_part(Account, result["account"]), steps, spent)
+    reported = {k: v for k, v in result["reported"].items() if k != "loss"}
+    lines += [f"{name} {formatting.figure(value)}" for name, value in reported.items()]
+    lines += [
+        f"{worker}: gradients were not finite in {steps} steps, whose updates were skipped"
+        for worker, steps in (result.get("gradients_not_finite") or {}).items()
+    ]
+    non_finite = result.get("loss_not_finite")
+    loss = answers.read_part(LossNotFinite, non_finite) if non_finite else None
+    lines += formatting.not_finite(loss, result.get("weights_not_finite"))
+    lines += shortfalls.describe(
+        result.get("skipped_updates", 0), result.get("failed_saves", 0), result.get("save_error")
+    )
+    lines += [entry["message"] for entry in result.get("quarantined") or ()]
+    lines += [f"warning: {message}" for message in result.get("warnings", ())]
+    explanation = result.get("explanation")
+    lines += _findings(result) if "strategy" in result and not explanation else []
+    if result["weights_sha256"]:
+        lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")
+    page = f"{own_command()} report {shlex.quote(result['folder'])}"
+    lines.append(f"the run's files are in {result['folder']}; for an HTML report: {page}")
+    return [*lines, f"{result['result']}: {explanation['message']}"] if explanation else lines
+
+
+def _findings(result: Mapping[str, Any]) -> list[str]:
+    findings = [answers.read_part(Finding, finding) for finding in result.get("findings", ())]
+    verdict = answers.read_part(Verdict, result["verdict"]) if result["verdict"] else None
+    found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
+    lines = []
+    for statement, advice in found:
+        lines += [statement, f"  {advice}"] if advice else [statement]
+    if formatting.may_say_nobody(found, result["strategy"]) and result["result"] == "Succeeded":
+        workers = result["workers"]
+        rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
+        lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))
+    return lines

@@ -1,0 +1,83 @@
+"""Find the root cause of a failed run among the failures that its processes reported."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from paceline.diagnosis._torch import thread_stacks
+from paceline.launch.local.replica import Replica
+from paceline.launch.local.restarts import LOADER_LOST, killed
+from paceline_core.failures.explanation import explain
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import Cause, End, Explanation
+from paceline_core.lifecycle import restart_policy
+from paceline_core.status import Status
+
+PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+)(?:, in (.*))?$', re.MULTILINE)
+REPORT_LENGTH = 500
+
+
+def root_cause(
+    replicas: Sequence[Replica], retry_errors: bool = False, status: Mapping[str, Any] | None = None
+) -> dict[str, Any] | None:
+    """Return the earliest failure that no other failure caused, which decides about a restart, with the explanation."""
+    failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
+    failures = [(r, r.failure()) for r in failed if not r.stopped_by_runner]
+    if not failures:
+        return None
+    replica, failure = next(((r, f) for r, f in failures if not f["victim"]), failures[0])
+    kind = failure["kind"]
+    message = failure["message"] if not kind else f"{kind}: {failure['message']}"
+    is_transient = killed(replica) or bool(failure["victim"])
+    known = Status.from_json(status) if status else Status(workers=())
+    processes = [_process(each, known) for each in dict.fromkeys([*failed, *replicas])]
+    return {
+        "explanation": asdict(explain(processes, known.explanation)),
+        "replica": replica.name,
+        "message": message,
+        "traceback": failure["traceback"],
+        "victims": [r.name for r in replicas if r is not replica and r.code() != 0],
+        "kind": kind,
+        "victim": failure["victim"],
+        "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=retry_errors),
+    }
+
+
+def _process(replica: Replica, status: Status) -> Process:
+    rank = replica.ordinal if replica.is_worker else None
+    worker = status.workers[rank] if rank is not None and status.workers else None
+    step = (worker and worker.step) or None
+    if not replica.code() or replica.stopped_by_runner:
+        # In other scripts, Paceline's own errors name a worker that ends too early.
+        return Process(rank, step=step, end=End(0) if replica.code() == 0 and status.native else None)
+    failure = replica.failure()
+    kind, message = failure["kind"], " ".join(failure["message"].split())[:REPORT_LENGTH]
+    printed = message.partition(":")[0]  # Without a record, the message is a traceback's last line or the exit code.
+    error = kind or ("" if " " in printed else printed)
+    frames = [(file, int(line), name) for file, line, name in PRINTED_FRAME.findall(failure["traceback"])]
+    line, call = thread_stacks.line_and_call(frames[::-1] if error and rank is not None else ())
+    end = End(
+        replica.code(),
+        error,
+        failure.get("line", line) if rank is not None else "",
+        call,
+        is_victim=bool(kind and failure["victim"]) or kind == "WorkerHung",
+        lacked=failure.get("lacked", ""),
+        lost_loader=LOADER_LOST.search(message) is not None,
+    )
+    report = f"failed: {kind}: {message}" if kind else f"failed: {message}" if error else message
+    memory = worker.memory if worker and not replica.why_killed else None
+    return Process(rank, None, step, None, end, memory, f"{replica.name} {report}")
+
+
+def explanation_of(failure: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a failure's explanation. One that the runner itself detected explains itself."""
+    return failure.get("explanation") or asdict(
+        Explanation(Cause.UNKNOWN, f"{failure['replica']}: {failure['message']}")
+    )
+
+
+def runner_failure(replica: str, message: str) -> dict[str, Any]:
+    """Return the record of a failure that the runner itself detected."""
+    return {"replica": replica, "kind": "", "message": message, "traceback": "", "victims": [], "restart": False}

@@ -1,0 +1,49 @@
+"""The options of `paceline run` that describe the training. A run folder keeps them, so that a resume repeats them."""
+
+from pathlib import Path
+from typing import Self
+
+from pydantic import BaseModel, Field, ValidationError
+
+from paceline.base.files import bounded_reading
+from paceline.base.manifest import scripts
+from paceline_core import modes
+from paceline_core.errors import SpecError
+
+OPTIONS = "options.json"
+
+
+class RunOptions(BaseModel):
+    """The options of one run, by their names on the command line. Those that were not given are None."""
+
+    file: str = ""  # The name of the script or manifest, without its folder.
+    workers: int | None = None
+    strategy: str | None = Field(default=None, pattern=f"^({'|'.join(modes.names())})$")
+    collect_garbage_every: int | None = None
+    checkpoint_every: str | None = Field(default=None, pattern=r"^[0-9]{1,9}s?$")
+    storage: str | None = None
+    arguments: list[str] | None = None
+
+    @classmethod
+    def read(cls, folder: Path) -> Self:
+        """Return the options of a run folder. That of an earlier release has none. Raises SpecError."""
+        try:
+            return cls.model_validate(bounded_reading.json_object(folder, OPTIONS) or {})
+        except ValidationError as error:
+            name = error.errors()[0]["loc"][0]
+            raise SpecError([f"{folder / OPTIONS}: {name} is invalid; delete the file, and pass the options"]) from None
+
+    def missing_from(self, given: Self) -> Self:
+        """Return the options that a resume with the `given` ones leaves out, and that apply to its file."""
+        names = ["checkpoint_every"]  # A run folder may come from anyone, so it never chooses where to write.
+        if scripts.is_script(given.file):
+            names += ["workers", "strategy", "collect_garbage_every"]
+            if given.file == self.file:
+                names.append("arguments")
+        return self.model_validate({name: getattr(self, name) for name in names if getattr(given, name) is None})
+
+    def words(self) -> list[str]:
+        """Return the options as the end of a command line."""
+        values = self.model_dump(exclude={"file", "arguments"}, exclude_none=True)
+        words = [word for name, value in values.items() for word in (f"--{name.replace('_', '-')}", str(value))]
+        return [*words, "--", *self.arguments] if self.arguments else words

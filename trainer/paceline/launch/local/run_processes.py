@@ -1,0 +1,362 @@
+"""Start a run's processes together, stop them in order, and make sure that none outlives the run."""
+
+import fcntl
+import os
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self
+
+from paceline.base.files.patient_log import retry_on_full_disk
+from paceline.launch import startup
+from paceline.launch.local import ports, watchdog
+from paceline.launch.local.certificates import RunCertificates
+from paceline.launch.local.preflight import ARRIVALS, Request, search_path
+from paceline.launch.local.replica import Replica, ShowLine, Start
+from paceline_core.errors import BatchNeeded, SpecError
+from paceline_core.lifecycle import command_variables, limits
+from paceline_core.lifecycle.launch import SUPERVISOR, Launch, Role, replicas
+from paceline_core.spec import Transport
+
+Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
+SHARED_DEVICE_FILES = ("dxg", "kfd")  # WSL2 and AMD's driver have one file in /dev for all GPUs.
+COUNT_SECONDS = 60  # For importing torch and counting its GPUs.
+# Socket purposes, named after their command-line options.
+LISTEN = "port"
+METRICS = "metrics-port"
+WRITE_HINT = "set TMPDIR to a folder with free space"
+
+
+class RunProcesses:
+    """The processes of one attempt of a run, with their sockets, credentials and watchdog.
+
+    `before` holds the previous attempt's listening and metrics ports, which are reused. Writes are retried on a full
+    disk unless `is_over` returns True.
+    """
+
+    def __init__(
+        self, request: Request, umask: int, before: Ports | None = None, is_over: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._is_over = is_over
+        self._umask = umask  # For the user's script only; the servers' files are private to the user.
+        self.request = request
+        self.spec = request.training.spec
+        self.training_id = secrets.token_hex(16)
+        self._began = time.time()
+        self.replicas: list[Replica] = []
+        self._members = replicas(self.spec)
+        self._listeners: dict[str, socket.socket] = {}
+        self._metrics: dict[str, socket.socket] = {}
+        self._watchdog: subprocess.Popen[str] | None = None
+        self._incarnations: Counter[str] = Counter()  # Restarts per replica.
+        self._gpus = gpus(os.environ | request.variables)
+        self._bind(before or {})
+        self.ports = {(kind, name): socket_.getsockname()[1] for kind, name, socket_ in self._sockets()}
+        role, first = self._members[0]
+        self.addresses = {name: ports.address(s) for name, s in self._metrics.items()}  # Metrics addresses.
+        self.status_url = f"http://{self.addresses[f'{role}-{first}']}/status"  # Reports the training's progress.
+        self._private = _private_folder(is_over)
+        self._kept = _keep(self._private)
+        name = request.training.metadata.name
+        secure = self.spec.security.transport is Transport.TLS
+        self._certificates = RunCertificates(self._private, name, self._listeners, self.spec) if secure else None
+
+    def count_time_from(self, began: float) -> None:
+        """Have processes that start from now on account for the time since `began`, as Unix time."""
+        self._began = began
+
+    @property
+    def in_place(self) -> bool:
+        """Return True if the coordinator is a replacement for a lost one."""
+        return any(
+            self._incarnations[f"{role}-{ordinal}"] for role, ordinal in self._members if role is not Role.WORKER
+        )
+
+    def metrics(self) -> dict[str, str]:
+        """Return each process's metrics URL."""
+        return {name: f"http://{address}/metrics" for name, address in self.addresses.items()}
+
+    def start(self, show: ShowLine) -> None:
+        """Start the watchdog, then every process."""
+        command = [sys.executable, "-I", "-S", watchdog.__file__, self.training_id, str(self._private)]
+        self._watchdog = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
+        self._write_credentials()
+        for role, ordinal in self._members:
+            replica = Replica(self._plan(role, ordinal), show)
+            self.replicas.append(replica)
+            self._notify_watchdog(str(replica.process.pid))
+        for _, _, listener in self._sockets():
+            listener.close()  # The children have inherited them.
+
+    def start_replacement(self, replica: Replica, show: ShowLine) -> None:
+        """Start a replacement for a killed worker or coordinator.
+
+        Raises SpecError if the coordinator's port is now taken, because the workers know only that port.
+        """
+        watchdog.end_group(replica.process.pid)  # Kill any children that it left behind.
+        self._notify_watchdog(f"-{replica.process.pid}")  # Its PID may be reused soon.
+        replica.drain(1)
+        name = replica.name
+        if replica.failure()["kind"] == BatchNeeded.__name__:
+            self.request = replace(self.request, needs_dry_runs=True)
+        (self._private / f"{name}.json").unlink(missing_ok=True)
+        self._incarnations[name] += 1
+        if name in self._listeners:
+            (self.request.folder / "status.json").unlink(missing_ok=True)  # Left by a coordinator that got SIGTERM.
+            self._listeners[name] = ports.bind(self.ports[LISTEN, name], "--port")
+        self._metrics[name] = ports.rebind(self.ports[METRICS, name])
+        role = Role.WORKER if replica.is_worker else Role.COORDINATOR
+        plan = replace(self._plan(role, replica.ordinal), appends=True)
+        self.replicas[self.replicas.index(replica)] = replacement = Replica(plan, show)
+        self._notify_watchdog(str(replacement.process.pid))
+        for listener in (self._metrics[name], self._listeners.get(name)):
+            if listener is not None:
+                listener.close()
+
+    def renew_certificates(self) -> str | None:
+        """Renew the certificates if that is due. Return an error message on failure."""
+        return self._certificates.renew() if self._certificates else None
+
+    def stop(self, interrupts: "Interrupts", saves: bool = False, native: bool = False) -> None:
+        """Stop the workers and then the servers, which write their state. A second Ctrl-C kills them immediately.
+
+        If `saves` is True, SIGTERM goes only to the main processes, because DataLoader workers must keep running until
+        the checkpoint is complete. A run that was interrupted or hit its deadline waits for that checkpoint. Servers
+        may need time to write large weights, or to save a lost server's shard that they replicate.
+
+        A `native` script uses torch.distributed itself. It may save in its own handler, even after a peer has failed.
+        """
+        can_save = interrupts.count or not any(r.code() for r in self.replicas)
+        worker_timeout = self._grace if native or can_save else self.request.timeouts.worker_exit
+        server_timeout = max(self.request.timeouts.server_exit, self._grace)
+        for is_worker, limit in ((True, worker_timeout), (False, server_timeout)):
+            group = [r for r in self.replicas if r.is_worker is is_worker and r.code() is None]
+            for replica in group:
+                replica.signal(signal.SIGTERM, alone=saves or native)
+            deadline = time.monotonic() + limit
+            while time.monotonic() < deadline and not interrupts.twice() and any(r.code() is None for r in group):
+                time.sleep(0.05)
+            for replica in group:
+                if replica.code() is None:
+                    replica.signal(signal.SIGKILL)
+
+    def close(self) -> None:
+        """Kill any remaining processes of the run, and remove its credentials."""
+        watchdog.end([r.process.pid for r in self.replicas if r.code() is None], self.training_id)
+        for replica in self.replicas:
+            replica.process.wait()
+            replica.drain(2)
+        for _, _, listener in self._sockets():
+            listener.close()
+        if (watchdog_process := self._watchdog) is not None:
+            self._notify_watchdog("bye")
+            watchdog_process.communicate()
+        shutil.rmtree(self._private, ignore_errors=True)
+        os.close(self._kept)
+
+    @property
+    def _grace(self) -> float:
+        """Return the grace period: the seconds that a process has after SIGTERM to save its progress."""
+        return self.spec.workers.template.spec.grace_seconds
+
+    @property
+    def _threads(self) -> int:
+        """Return the number of PyTorch threads per process."""
+        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return max(1, cpus // len(self._members))
+
+    def _sockets(self) -> list[tuple[str, str, socket.socket]]:
+        """Return (purpose, replica name, socket) for every socket."""
+        listening = [(LISTEN, name, listener) for name, listener in self._listeners.items()]
+        return listening + [(METRICS, name, listener) for name, listener in self._metrics.items()]
+
+    def _bind(self, before: Ports) -> None:
+        def bound(kind: str, name: str, first: int, number: int) -> socket.socket:
+            wanted = before.get((kind, name))
+            return ports.bind(first and first + number, f"--{kind}") if wanted is None else ports.rebind(wanted)
+
+        try:
+            for index, (role, ordinal) in enumerate(self._members):
+                name = f"{role}-{ordinal}"
+                self._metrics[name] = bound(METRICS, name, self.request.metrics_port, index)
+                if role is not Role.WORKER:
+                    self._listeners[name] = bound(LISTEN, name, self.request.port, ordinal)
+        except BaseException:
+            for _, _, listener in self._sockets():
+                listener.close()
+            raise
+
+    def _write_credentials(self) -> None:
+        try:
+            if self._certificates:
+                retry_on_full_disk(self._certificates.write, self._is_over)
+        except OSError as error:
+            raise SpecError([f"{self._private.parent}: cannot be written: {error.strerror}; {WRITE_HINT}"]) from None
+
+    def _plan(self, role: Role, ordinal: int) -> Start:
+        name = f"{role}-{ordinal}"
+        request = self.request
+        sockets = [s for s in (self._metrics[name], self._listeners.get(name)) if s]
+        failure = self._private / f"{name}.json"
+        worker = role is Role.WORKER
+        own = ",".join(gpus_of(ordinal, self.spec.world_size, self._gpus)) if worker else ""
+        own_gpus = {"CUDA_VISIBLE_DEVICES": own, "LOCAL_RANK": "0"} if own else {}
+        launch = self._launch(role, ordinal, failure).to_environment()
+        command = [sys.executable, "-P", "-m", "paceline.server"]
+        variables = {}
+        if worker:
+            command = request.command_of(command_variables.of_worker(self.spec, launch))
+            variables = request.variables_of(launch)
+        return Start(
+            name,
+            command,
+            startup.environment(self._environment(self._threads) | variables | own_gpus | launch),
+            request.working_folder,
+            request.folder / "logs" / f"{name}.log",
+            failure,
+            tuple(s.fileno() for s in sockets),
+            self._umask if worker else -1,
+        )
+
+    def _environment(self, threads: int) -> dict[str, str]:
+        """Return the runner's environment with its Python first on PATH, unbuffered UTF-8 output and a thread limit."""
+        output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
+        own = {"PATH": search_path(), "OMP_NUM_THREADS": str(threads), SUPERVISOR: str(os.getpid())} | output
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
+        return inherited | own
+
+    def _launch(self, role: Role, ordinal: int, failure: Path) -> Launch:
+        name = f"{role}-{ordinal}"
+        request = self.request
+        listener = self._listeners.get(name)
+        return Launch(
+            role,
+            ordinal,
+            request.training.metadata.name,
+            self.training_id,
+            self.spec,
+            tuple(f"{ports.HOST}:{self.ports[LISTEN, server]}" for server in self._listeners),
+            incarnation=self._incarnations[name],
+            run_id=request.run_id,
+            in_place=role is Role.COORDINATOR and self._incarnations[name] > 0,
+            replaced=self.spec.replaces_alone and self.spec.run_policy.backoff_limit > 0,
+            listen=f"fd:{listener.fileno()}" if listener else "127.0.0.1:0",
+            metrics=f"fd:{self._metrics[name].fileno()}",
+            tls=str(self._private / name) if self._certificates else None,
+            output=str(request.folder.resolve()),
+            termination_log=str(failure),
+            replay=str(request.replay.resolve() / ARRIVALS) if request.replay else None,
+            resume=request.resume.absolute if request.resume else None,
+            slowdown=request.slow.get(ordinal) if role is Role.WORKER else None,
+            started=self._began,
+            grace=self._grace,
+            shares_gpu=0 < len(self._gpus) < self.spec.world_size,
+            needs_dry_runs=request.needs_dry_runs,
+            extra=request.extra,
+            timeouts=request.timeouts,
+        )
+
+    def _notify_watchdog(self, line: str) -> None:
+        if self._watchdog and self._watchdog.stdin:
+            try:
+                self._watchdog.stdin.write(line + "\n")
+                self._watchdog.stdin.flush()
+            except BrokenPipeError:
+                self._watchdog = None  # The watchdog was killed; the run continues without it.
+
+
+def gpus(environment: Mapping[str, str], devices: Path = Path("/dev")) -> list[str]:
+    """Return the CUDA device IDs of the GPUs that this run may use."""
+    allowed = environment.get("CUDA_VISIBLE_DEVICES")
+    if allowed is not None:
+        return [name.strip() for name in allowed.split(",") if name.strip()]
+    count = len(list(devices.glob("nvidia[0-9]*")))
+    if not count and any((devices / name).exists() for name in SHARED_DEVICE_FILES):
+        count = _count_with_torch(environment)
+    return [str(number) for number in range(count)]
+
+
+def _count_with_torch(environment: Mapping[str, str]) -> int:
+    """Return the number of GPUs that PyTorch sees. Another process asks, so that this one never loads a driver."""
+    command = [sys.executable, "-P", "-c", "import torch; print(torch.accelerator.device_count())"]
+    try:
+        return int(subprocess.check_output(command, env=environment, stderr=subprocess.DEVNULL, timeout=COUNT_SECONDS))
+    except (subprocess.SubprocessError, ValueError):
+        return 0
+
+
+def gpus_of(worker: int, workers: int, available: Sequence[str]) -> Sequence[str]:
+    """Return the GPUs visible to one worker, as if it had its own pod. Workers share GPUs if there are too few."""
+    per_worker = len(available) // workers
+    return (
+        available[worker * per_worker : (worker + 1) * per_worker]
+        if per_worker
+        else available[worker % len(available) :][:1]
+        if available
+        else ()
+    )
+
+
+def _private_folder(is_over: Callable[[], bool]) -> Path:
+    """Create a folder with mode 0700 for credentials and termination messages. Raises SpecError."""
+    try:
+        return Path(retry_on_full_disk(lambda: tempfile.mkdtemp(prefix="paceline-"), is_over))
+    except OSError as error:
+        raise SpecError([f"there is no folder for temporary files: {error.strerror}; {WRITE_HINT}"]) from None
+
+
+def _keep(folder: Path) -> int:
+    """Lock the folder so that /tmp cleanup skips it (see tmpfiles.d(5)), and return the locked descriptor.
+
+    The credentials in it may go unread for weeks, until a replacement process needs them.
+    """
+    descriptor = os.open(folder, os.O_RDONLY)
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    return descriptor
+
+
+class Interrupts:
+    """A counter of interrupts during a run. The first Ctrl-C stops it gracefully, and the second immediately."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._first = 0.0  # Time of the first interrupt.
+        self._before: dict[int, Any] = {}  # The previous signal handlers.
+
+    def once(self) -> bool:
+        """Return True if the run should stop."""
+        return self.count > 0
+
+    def twice(self) -> bool:
+        """Return True if the run should stop immediately."""
+        return self.count > 1
+
+    def __enter__(self) -> Self:
+        """Install handlers that count signals. Ignored signals stay ignored, as under nohup or in a background job."""
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                self._before[number] = signal.signal(number, self._count)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Restore the handlers. After an interrupt, ignore further signals so that they cannot change the exit code."""
+        for number, handler in self._before.items():
+            signal.signal(number, signal.SIG_IGN if self.count else handler)
+
+    def _count(self, number: int, _: object) -> None:
+        """Count a signal. SIGHUP is never a second interrupt: closing a terminal sends it from shell and kernel."""
+        now = time.monotonic()
+        if not self.count:
+            self._first = now
+            self.count = 1
+        elif number != signal.SIGHUP and now > self._first + limits.SAME_ORDER_SECONDS:
+            self.count += 1

@@ -1,0 +1,118 @@
+"""Write and display the result of a run whose processes have exited."""
+
+import os
+import platform
+from dataclasses import asdict
+from functools import partial
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import Any
+
+from paceline.base import json_text
+from paceline.base.files.patient_log import retry_on_full_disk
+from paceline.base.terminal import slow_work
+from paceline.launch.local.display import Display
+from paceline.launch.local.failures import explanation_of, runner_failure
+from paceline.launch.local.restarts import RunHistory
+from paceline.launch.local.run_processes import Interrupts
+
+EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
+
+
+class RunResult:
+    """The result of a run. The run still fails if its weights or result.json cannot be written."""
+
+    def __init__(
+        self, history: RunHistory, display: Display, interrupts: Interrupts, failure: dict[str, Any] | None
+    ) -> None:
+        self._history = history
+        self._request = history.request
+        self._display = display
+        self._interrupts = interrupts
+        self._failure = failure
+        self._not_finite: str | None = None  # The name of a non-finite weight tensor.
+
+    def write(self, status: dict[str, Any]) -> int:
+        """Merge the weights, write result.json, display it and return the exit code."""
+        result = "Interrupted" if self._interrupts.count else "Failed" if self._failure else "Succeeded"
+        weights = None
+        if result != "Failed":
+            try:
+                with slow_work.announce("merging the final weights into one file", self._display.note):
+                    weights, self._not_finite = retry_on_full_disk(
+                        partial(_weights, self._request.folder), self._interrupts.once
+                    )
+            except (OSError, ValueError) as error:  # ValueError means that a server has not written its shard.
+                why = f"the weights were not written: {error}"
+                if result == "Interrupted":
+                    self._display.note(why)
+                else:
+                    result = "Failed"
+                    self._failure = runner_failure("paceline", why)
+        if result == "Interrupted" and (resume_hint := self._history.resume_hint()):
+            self._display.note(resume_hint)
+        if self._failure and result == "Failed":
+            self._display.failure(self._failure)
+        summary = self._summary(result, status, weights)
+        try:
+            text = json_text.dumps(summary, indent=1) + "\n"
+            path = self._request.folder / "result.json"
+            retry_on_full_disk(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
+        except OSError as error:
+            summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
+            self._display.failure(runner_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
+        self._display.result(summary)
+        return int(summary["exit_code"])
+
+    def _summary(self, result: str, status: dict[str, Any], weights: str | None) -> dict[str, Any]:
+        request = self._request
+        resumed = self._history.first_request.resume
+        workers = status.get("workers", [])
+        if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
+            workers = [{**worker, "state": "finished"} for worker in workers]
+        return {
+            "result": result,
+            "exit_code": EXIT[result],
+            "training": request.training.metadata.name,
+            "topology": str(request.training.spec.topology),
+            "strategy": request.training.spec.mode,
+            "started": self._history.started.isoformat(timespec="seconds"),
+            "duration_seconds": self._history.seconds(),
+            "restarts": [asdict(restart) for restart in self._history.restarts],
+            "version": status.get("version", 0),
+            "applied_updates": status.get("applied_updates", 0),
+            **self._history.shortfalls(status),
+            "save_error": (status.get("checkpoint") or {}).get("error"),
+            "workers": workers,
+            "account": status.get("account"),
+            "findings": status.get("overall_findings", []),
+            "verdict": status.get("overall_verdict"),
+            "goodput": self._history.goodput(status.get("goodput")),
+            "reported": next((w["reported"] for w in workers if w["worker"] == 0), {}),
+            "weights_sha256": weights,
+            "loss_not_finite": status.get("loss_not_finite"),
+            "gradients_not_finite": status.get("gradients_not_finite") or {},
+            "quarantined": status.get("quarantined", []),
+            "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
+            "warnings": self._history.warnings.messages(),
+            "error": self._failure if result == "Failed" else None,
+            "explanation": explanation_of(self._failure) if self._failure and result == "Failed" else None,
+            "replay_of": str(request.replay) if request.replay else None,
+            "resumed_from": str(resumed) if resumed else None,
+            "folder": str(request.folder),
+            "machine": {"cpus": os.cpu_count(), "python": platform.python_version(), "torch": _installed("torch")},
+        }
+
+
+def _weights(folder: Path) -> tuple[str | None, str | None]:
+    """Merge the weights. Return their SHA-256 and the name of the first non-finite tensor, if any."""
+    from paceline.training.model import merged_weights  # Imported late, because it needs NumPy.
+
+    return merged_weights.merge(folder) if merged_weights.has_weights(folder) else (None, None)
+
+
+def _installed(package: str) -> str | None:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None

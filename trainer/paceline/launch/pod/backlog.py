@@ -1,0 +1,67 @@
+"""Track how far the storage is behind a pod's working directory."""
+
+import time
+from collections.abc import Collection, Mapping
+
+from paceline.launch.pod.captured_files import Obstacle
+
+# In intervals between passes. A save of 100 GB takes a few minutes to write, and as long to upload.
+BLOCKED_INTERVALS = 1.5
+SLOW_INTERVALS = 5.0
+SLOW = "the upload is slow or waits for another file; save less, or use faster storage"
+ALTERNATIVES = "or else use --shared-dir or --exclude-results"
+
+
+class Backlog:
+    """The unstored files of one attempt. The passes update it, and any thread may call `describe`."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._since: dict[str, float] = {}  # When a pass first found each of them.
+        self._obstacles: Mapping[str, Obstacle] = {}
+        self._waiting_since: dict[str, float] = {}  # By folder that has had a changing file in every pass.
+        self.overtaken = set[str]()  # These were rewritten during an upload, so they are uploaded from a local copy.
+        self.error = ""  # Of the last pass.
+
+    def begin_pass(self, names: Collection[str]) -> None:
+        """Note which files are not stored."""
+        self._since = _continued(self._since, names)
+
+    def end_pass(self, pending: Collection[str], obstacles: Mapping[str, Obstacle], folders: Mapping[str, str]) -> None:
+        """Note what a pass has left, given the folder of each file."""
+        self._since = _continued(self._since, [*obstacles, *pending])
+        self._obstacles = obstacles
+        changing = [folders[name] for name, obstacle in obstacles.items() if obstacle is Obstacle.CHANGING]
+        self._waiting_since = _continued(self._waiting_since, changing)
+        self.error = ""
+
+    def has(self, name: str) -> bool:
+        """Return True if the last pass has left this file."""
+        return name in self._since
+
+    def may_wait_for(self, folder: str) -> bool:
+        """Return False for a folder that never comes to rest, and so must not keep other files from being stored."""
+        now = time.monotonic()
+        return now - self._waiting_since.get(folder, now) < SLOW_INTERVALS * self._interval
+
+    def describe(self) -> str:
+        """Return which file stays unstored, why, and the cure, or ""."""
+        since = self._since
+        obstacles = self._obstacles
+        name = min(since, key=lambda name: (name not in obstacles, since[name]), default="")
+        seconds = time.monotonic() - since[name] if name else 0.0
+        if self.error:
+            cause = f"the upload fails ({self.error}); check the storage's free space and the pods' access to it"
+        elif seconds > self._interval * (BLOCKED_INTERVALS if name in obstacles else SLOW_INTERVALS):
+            cause = f"{obstacles[name].value if name in obstacles else SLOW}, {ALTERNATIVES}"
+        else:
+            return ""
+        files = (repr(name) + (" and other files" if len(since) > 1 else "")) if name else "its files"
+        # Each doubling changes the text, and with it the status.
+        age = f" for over {1 << (int(seconds // 60).bit_length() - 1)} min" if seconds >= 60 else ""
+        return f"has not stored {files}{age}: {cause}"
+
+
+def _continued(times: Mapping[str, float], names: Collection[str]) -> dict[str, float]:
+    now = time.monotonic()
+    return {name: times.get(name, now) for name in names}

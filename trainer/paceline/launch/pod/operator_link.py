@@ -1,0 +1,209 @@
+"""The entrypoint's side of a restart in place: read the operator's orders, and report to it.
+
+`paceline_core/lifecycle/in_place.py` describes the contract.
+"""
+
+import hmac
+import select
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.base.transport import listening
+from paceline.launch.pod.pod_output import start_without_signals
+from paceline_core.lifecycle import in_place
+from paceline_core.lifecycle.in_place import Action, Exit, Order, Report
+from paceline_core.lifecycle.timeouts import Timeouts
+
+POLL_SECONDS = 0.1
+MAX_STRANGERS = 32  # Connections that have not sent the pod's ID. A new one displaces the oldest.
+MAX_LINKS = 4  # A lost operator leaves a connection behind, until the next report fails.
+LONGEST_LINE = 256  # bytes
+CONNECT_SECONDS = 20.0  # An operator that can reach a new pod connects within this time.
+SEND_SECONDS = 1.0
+SILENT_MILLISECONDS = 30_000  # A link is broken if a report stays unacknowledged for this long.
+
+
+class OperatorLink:
+    """One pod's orders and links. The main thread calls the methods, and a thread of its own serves the connections.
+
+    The entrypoint waits for a restart only if an operator has connected. Under an older operator, or one that cannot
+    reach the pod, it therefore exits with its processes.
+    """
+
+    def __init__(self, folder: Path, attempt: int, listener: socket.socket, timeouts: Timeouts) -> None:
+        self._folder = folder
+        self._greeting = (folder / in_place.ID_FILE).read_bytes().strip() + b"\n"
+        self._listener = listener
+        self._timeout = timeouts.operator_return
+        self._expected_by = time.monotonic() + CONNECT_SECONDS
+        self._lock = threading.Lock()  # Guards the rest.
+        self._report = Report(attempt=attempt)
+        self._reported_at = time.monotonic()
+        self._links: list[socket.socket] = []
+        self._unlinked_at: float | None = None  # When a link last broke.
+        self._is_over = False  # No restart will follow.
+        start_without_signals(threading.Thread(target=self._serve, name="operator-link", daemon=True))
+
+    def grace_to_stop(self) -> float | None:
+        """Return the seconds that the running processes have to exit, or None if they are not ordered to stop."""
+        order = read_order(self._folder)
+        is_stop = order is not None and order.action is Action.STOP and order.attempt == self._report.attempt
+        return order.grace if order and is_stop else None
+
+    def may_restart(self) -> bool:
+        """Return True if an operator may still order a restart."""
+        with self._lock:
+            return not self._is_over and (bool(self._links) or self._unlinked_at is not None)
+
+    def await_operator(self, is_terminating: Callable[[], bool]) -> None:
+        """Wait for the first connection, if the pod has only just started."""
+        while not (self.may_restart() or self._is_over or is_terminating()) and time.monotonic() < self._expected_by:
+            time.sleep(POLL_SECONDS)
+
+    @property
+    def is_released(self) -> bool:
+        """Return True if the operator has said that the training has finished."""
+        return self._is_over
+
+    def report(self, ended: Exit | None = None, results: str = "", details: str = "") -> None:
+        """Report the end of the processes, which later reports repeat, or the state of their results."""
+        ended = ended or self._report.exit
+        details = details[: in_place.DETAILS_LENGTH]
+        self._publish(Report(attempt=self._report.attempt, exit=ended, results=results, results_details=details))
+
+    def await_restart(self, is_terminating: Callable[[], bool]) -> Order | None:
+        """Return the order to start the next attempt, or None if none comes."""
+        attempt = self._report.attempt
+        while not is_terminating() and self.may_restart() and not self._is_abandoned():
+            order = read_order(self._folder)
+            if order is not None and order.action is Action.START and order.attempt > attempt:
+                self._publish(Report(attempt=order.attempt))
+                return order
+            time.sleep(POLL_SECONDS)
+        return None
+
+    def close(self) -> None:
+        """Break all links and accept no more, so that the operator does not count on this pod for a restart."""
+        with self._lock:
+            self._is_over = True
+            for connection in (self._listener, *self._links):
+                _shut_down(connection)
+
+    def _is_abandoned(self) -> bool:
+        with self._lock:
+            since = max(self._reported_at, self._unlinked_at or 0.0)
+            return not self._links and time.monotonic() > since + self._timeout
+
+    def _publish(self, report: Report) -> None:
+        with self._lock:
+            if report == self._report:
+                return
+            if self._report.exit is None:
+                self._reported_at = time.monotonic()
+            self._report = report
+            for link in self._links:
+                self._send(link)
+
+    def _send(self, link: socket.socket) -> None:
+        report = self._report
+        if report.exit is not None:
+            aged = report.exit.model_copy(update={"seconds_ago": time.monotonic() - self._reported_at})
+            report = report.model_copy(update={"exit": aged})
+        try:
+            link.sendall(report.to_text().encode() + b"\n")
+        except OSError:
+            _shut_down(link)  # The serving thread then drops it.
+
+    def _serve(self) -> None:
+        unread: dict[socket.socket, bytes] = {}  # The unfinished line of each connection, oldest first.
+        try:
+            while True:
+                for ready in select.select([self._listener, *unread], [], [])[0]:
+                    if ready is self._listener:
+                        with suppress(ConnectionError):
+                            unread[_accepted(self._listener)] = b""
+                    elif not self._read(ready, unread):
+                        self._drop(ready, unread)
+                strangers = [connection for connection in unread if connection not in self._links]
+                for connection in (*strangers[:-MAX_STRANGERS], *self._links[:-MAX_LINKS]):
+                    self._drop(connection, unread)
+        except Exception as error:  # After `close`, accepting fails.
+            if not self._is_over:
+                _cannot_restart(error)
+            self.close()
+
+    def _read(self, connection: socket.socket, unread: dict[socket.socket, bytes]) -> bool:
+        """Handle what has arrived. Return False if the connection has ended or has broken the protocol."""
+        try:
+            data = connection.recv(LONGEST_LINE)
+        except OSError:
+            return False
+        *lines, unread[connection] = (unread[connection] + data).split(b"\n")
+        is_open = bool(data) and len(unread[connection]) <= LONGEST_LINE
+        with self._lock:
+            for line in lines:
+                if connection in self._links:
+                    self._is_over = self._is_over or line + b"\n" == in_place.RELEASE
+                elif hmac.compare_digest(line + b"\n", self._greeting):
+                    self._links.append(connection)
+                    self._send(connection)
+                else:
+                    return False
+        return is_open
+
+    def _drop(self, connection: socket.socket, unread: dict[socket.socket, bytes]) -> None:
+        del unread[connection]
+        with self._lock:
+            if connection in self._links:
+                self._links.remove(connection)
+                self._unlinked_at = time.monotonic()
+        connection.close()
+
+
+def of_pod(environment: Mapping[str, str]) -> OperatorLink | None:
+    """Return the link of the pod with this environment, or None if the pod does not restart in place."""
+    if in_place.FOLDER not in environment:
+        return None
+    folder = Path(environment[in_place.FOLDER])
+    order = read_order(folder)
+    if order is None:
+        _cannot_restart(f"{folder} has no valid order")
+        return None
+    try:
+        listener = listening.listen(environment[in_place.ADDRESS])
+        return OperatorLink(folder, order.attempt, listener, Timeouts.from_environment(environment))
+    except OSError as error:
+        _cannot_restart(error)
+        return None
+
+
+def read_order(folder: Path) -> Order | None:
+    """Return the latest order, or None if it cannot be read."""
+    try:
+        return Order.parse((folder / in_place.ORDER_FILE).read_bytes())
+    except OSError:
+        return None
+
+
+def _accepted(listener: socket.socket) -> socket.socket:
+    connection, _ = listener.accept()
+    connection.settimeout(SEND_SECONDS)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if sys.platform == "linux":
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_MILLISECONDS // 1000)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_MILLISECONDS)
+    return connection
+
+
+def _shut_down(connection: socket.socket) -> None:
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+def _cannot_restart(why: object) -> None:
+    print(f"paceline: this pod cannot restart in place, so a restart recreates it: {why}", file=sys.stderr, flush=True)

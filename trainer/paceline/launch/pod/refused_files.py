@@ -1,0 +1,47 @@
+"""Recognize a script that fails because a restored file exists, as with a plain `os.makedirs("output")`. Pure."""
+
+import posixpath
+import re
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from paceline.launch import half_stored
+from paceline.launch.result_files import EARLIER, Index
+
+# Python's error, and that of Hugging Face's example scripts.
+IN_THE_WAY = re.compile(r"FileExistsError|already exists and is not empty")
+SYSTEM_PATH = re.compile(r"\[Errno 17\] File exists: (?:'[^']*' -> )?'([^']*)'")
+WORD = re.compile(r"""[^\s'"(),:;\\]+""")
+
+
+def after_failure(index: Index, message: str, restored: Collection[str], root: str) -> Index:
+    """Return the index with the restored path that this termination message names, which restarts then leave out.
+
+    They leave out all files once two attempts in a row have failed like this, or without naming a path.
+    """
+    # The message is the end of a log, or JSON with a traceback.
+    lines = [line for line in message.replace(r"\n", "\n").splitlines() if IN_THE_WAY.search(line)]
+    if not (lines and restored):
+        return index
+    exact = SYSTEM_PATH.findall(lines[-1])
+    words = exact or WORD.findall(lines[-1])
+    paths = (posixpath.relpath(posixpath.join(root, word), root) for word in words)
+    folders = half_stored.folders(restored)
+    named = [path for path in paths if path in restored or f"{path}/" in folders][-1:]
+    if exact and not named:
+        return index
+    is_repeated = 0 <= index.refused_in == index.attempt - 1
+    return replace(
+        index,
+        refused=(*index.refused, *named),
+        refused_in=index.attempt,
+        starts_clean=index.starts_clean or is_repeated,
+    )
+
+
+def describe(index: Index) -> str:
+    """Return what a pod starts without, or ""."""
+    files = "its earlier files" if index.starts_clean else ", ".join(map(repr, index.refused))
+    fix = f"`paceline download` has them in {EARLIER}N; let the script accept them, as with exist_ok=True"
+    return files and f"starts without {files}, because the script fails if those files exist. {fix}"

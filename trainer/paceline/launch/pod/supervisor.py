@@ -1,0 +1,310 @@
+"""Run a replica's processes in its pod, as PID 1.
+
+The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
+the code of the first process that fails. If the pod restarts in place, it reports that failure to the operator instead,
+and starts the processes again for the next attempt.
+With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
+`spec.results`, it keeps their results.
+"""
+
+import ctypes
+import json
+import os
+import resource
+import signal
+import sys
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from paceline.diagnosis.probe import failure
+from paceline.diagnosis.probe.failure import KEPT_BYTES
+from paceline.launch import startup, submitted_code
+from paceline.launch.pod import leftovers, operator_link, pod_results, working_directory
+from paceline.launch.pod.pod_messages import say
+from paceline.launch.pod.pod_output import PodOutput
+from paceline.launch.pod.pod_processes import PodProcesses
+from paceline.launch.pod.pod_results import PodResults, StoredResults
+from paceline.launch.pod.unfinished_files import TICK_NANOSECONDS
+from paceline.launch.pod.working_directory import WorkingDirectory
+from paceline.launch.result_files import State
+from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
+from paceline_core.lifecycle import in_place
+from paceline_core.lifecycle.in_place import Exit
+from paceline_core.lifecycle.launch import PREFIX, Launch, Role, local_environments
+from paceline_core.manifest.results_policy import HOLD_SECONDS, Outcome
+
+if TYPE_CHECKING:
+    from paceline.launch.pod.pod_report import PodReport
+
+FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
+PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
+M_MMAP_THRESHOLD = -3  # malloc.h
+# These are the exit codes that a shell uses.
+NOT_FOUND = 127
+NOT_RUNNABLE = 126
+TERMINATED = 128 + signal.SIGTERM
+QUOTED_OUTPUT = 2048  # Characters that stand in for a missing termination message, as with the kubelet.
+BRIEF_HOLD_SECONDS = 10.0  # For a failed pod that the operator learns of only when it exits.
+
+
+@dataclass(frozen=True)
+class AttemptEnd:
+    """The end of a pod's processes in one attempt."""
+
+    code: int
+    state: State = State.FAILED
+    is_kept: bool = False  # The operator has been told, and the pod waits for its decision.
+    was_killed: bool = False  # A signal ended them, possibly in the middle of a write.
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit code, or 128 + n if signal n killed it."""
+    command = list(arguments)
+    if not command:
+        print("usage: python -m paceline.entrypoint COMMAND [ARGUMENT ...]", file=sys.stderr)
+        return 2
+    try:
+        environments = local_environments(os.environ)
+    except ValueError as error:
+        raise LaunchError(f"the {PREFIX}* variables are invalid: {error}") from error
+    gpus = os.environ.get(PREFIX + "GPUS", "")
+    if gpus.isdigit() and 1 < len(environments) < int(gpus):
+        print(
+            f"paceline: the pod has {gpus} GPUs, but its {len(environments)} processes use one each; set "
+            "workers.processesPerReplica to Auto, or lower the GPU limit",
+            file=sys.stderr,
+        )
+    _raise_locked_memory_limit()
+    return Supervisor(command, environments).run()
+
+
+def _raise_locked_memory_limit() -> None:
+    """Allow as much locked memory as the node does, because RDMA locks the buffers that it transfers."""
+    _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
+
+
+class Supervisor:
+    """The first process of one pod. `environments` holds the variables that each of its processes adds."""
+
+    def __init__(self, command: Sequence[str], environments: Sequence[Mapping[str, str]]) -> None:
+        self._command = command
+        self._environments = environments
+        self._environment = dict(os.environ)  # That of the current attempt.
+        self._link = operator_link.of_pod(self._environment)
+        self._results: PodResults | None = None  # From the first attempt on.
+        self._outcome = ""
+        self._is_preparing = False
+        self._is_running = False
+        self._reporting = threading.Lock()  # Keeps a background thread's report from following the processes' end.
+        self._began = time.time_ns() - TICK_NANOSECONDS
+        self._shared_memory = leftovers.SharedMemory(self._environment.get(in_place.SHARED_MEMORY))
+        self._oom_kills = leftovers.oom_kills()
+        self._processes = PodProcesses(self._environment)
+        self._is_terminating = False
+
+    def run(self) -> int:
+        """Run attempts until the pod's last one has ended, and return the exit code."""
+        _adopt_orphans()
+        _return_freed_buffers()
+        for number in FORWARDED:
+            signal.signal(number, self._forward)
+        ended = self._run_attempt()
+        while ended.is_kept and self._await_restart():
+            ended = self._run_attempt()
+        if self._results and not isinstance(self._results, StoredResults):
+            self._hold(self._results, ended)
+        if self._link:
+            self._link.close()
+        if self._outcome and not ended.code:
+            failure.write_results(self._outcome, self._termination_log)
+        return ended.code
+
+    @property
+    def _termination_log(self) -> str | None:
+        return self._environment.get(PREFIX + "TERMINATION_LOG")
+
+    def _forward(self, number: int, _: object) -> None:
+        if self._is_preparing and number in STOP_SIGNALS:
+            os._exit(128 + number)  # No process runs, and the storage has every file.
+        self._is_terminating = self._is_terminating or number in STOP_SIGNALS
+        self._processes.forward(number)
+
+    def _run_attempt(self) -> AttemptEnd:
+        """Run the processes, and keep what they leave."""
+        try:
+            variables = self._prepare_results()
+        except (PacelineError, OSError) as error:
+            failure.write(error, self._termination_log)
+            say(f"paceline: {error}")
+            return AttemptEnd(1)
+        processes = self._processes
+        output = PodOutput()
+        report = _report(self._environment, output)
+        inherited = startup.environment(submitted_code.activated(self._environment)) | variables
+        inherited |= report.variables if report else {}
+        captured = output if report or self._results or self._link else None
+        try:
+            for own in self._environments:
+                processes.start(self._command, {**inherited, **own}, captured)
+        except OSError as error:
+            print(f"cannot run {self._command[0]}: {error.strerror}", file=sys.stderr)
+            processes.forward(signal.SIGTERM)
+            return self._save(AttemptEnd(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE), "")
+        if report:
+            report.start()
+        self._is_running = True
+        code = processes.wait(self._link.grace_to_stop if self._link else lambda: None)
+        with self._reporting:
+            self._is_running = False
+        output.drain()
+        was_terminated = self._is_terminating or processes.was_ordered
+        if code and self._results and self._link:  # Only the operator knows whether this failure is the last.
+            self._link.await_operator(lambda: self._is_terminating)
+        may_stay = (code != 0 or processes.was_ordered) and self._can_stay()
+        # A process that the script left behind would change files while they are stored.
+        is_alone = (may_stay or self._results is not None) and leftovers.end_descendants()
+        ended = self._describe(code, was_terminated, is_kept=may_stay and is_alone)
+        message = self._termination_message() or output.tails().get(processes.failed, "")[-QUOTED_OUTPUT:]
+        if not ended.is_kept:
+            ended = self._save(ended, message)
+        if report:
+            report.close(ended.code if ended.state is State.SUCCEEDED else code, terminated=was_terminated)
+        if self._link and ended.is_kept:  # Report first, or the pods that fail because of this one would be blamed.
+            own_end = Exit(
+                code=code, message=message, was_ordered=processes.was_ordered, needs_new_pod=self._would_start_apart()
+            )
+            self._link.report(own_end, Outcome.TRANSFERRING if isinstance(self._results, StoredResults) else "")
+            ended = self._save(ended, message)
+        return ended
+
+    def _describe(self, code: int, was_terminated: bool, is_kept: bool) -> AttemptEnd:
+        is_worker = self._environment.get(PREFIX + "ROLE") == Role.WORKER
+        if not (was_terminated and (code or is_worker)):
+            return AttemptEnd(code, State.FAILED if code else State.SUCCEEDED, is_kept, code > 128)
+        # Some scripts exit with 0 when they are interrupted, and the pod must not look as if it had succeeded.
+        must_fail = self._processes.was_ordered or isinstance(self._results, StoredResults)
+        return AttemptEnd(code or (TERMINATED if must_fail else 0), State.STOPPED, is_kept, code > 128)
+
+    def _prepare_results(self) -> dict[str, str]:
+        """Restore the working directory, and return the variables for the processes."""
+        if PREFIX + "RESULTS" not in self._environment or not (launch := Launch.from_environment(self._environment)):
+            return {}
+        self._is_preparing = True
+        self._report_results(Outcome.TRANSFERRING)
+        try:
+            self._results = self._results or pod_results.of_pod(
+                launch,
+                pod_results.policy_of(self._environment),
+                is_terminating=lambda: self._is_terminating,
+                on_change=self._report_progress,
+            )
+            return self._results.begin(launch) if self._results else {}
+        finally:
+            self._is_preparing = False
+            self._report_results("")
+
+    def _save(self, ended: AttemptEnd, message: str) -> AttemptEnd:
+        """Store the results, if there is storage. A pod that cannot do that fails."""
+        if not isinstance(self._results, StoredResults):
+            return ended
+        self._report_results(Outcome.TRANSFERRING)
+        try:
+            self._report_results(self._results.save(ended.state, ended.was_killed, message))
+        except ResultsNotSaved as error:
+            self._report_results(Outcome.UPLOAD_FAILED)
+            if not ended.code:
+                failure.write(error, self._termination_log)
+            say(f"paceline: {error}")
+            return AttemptEnd(ended.code or 1, ended.state)
+        return ended
+
+    def _hold(self, results: PodResults, ended: AttemptEnd) -> None:
+        """Wait for the client to fetch the results, unless the training continues without this pod."""
+        link = self._link
+
+        def is_interrupted() -> bool:
+            return self._is_terminating or bool(link and not link.is_released and link.grace_to_stop() is not None)
+
+        if ended.state is not State.SUCCEEDED and is_interrupted():
+            return
+        is_final = ended.state is State.SUCCEEDED or bool(link and link.is_released)
+        self._report_results(Outcome.TRANSFERRING)
+        seconds = HOLD_SECONDS if is_final else BRIEF_HOLD_SECONDS
+        self._report_results(results.hold(ended.state, seconds, is_interrupted))
+
+    def _report_results(self, outcome: str) -> None:
+        self._outcome = outcome
+        if self._link:
+            self._link.report(results=outcome)
+
+    def _report_progress(self, outcome: str, details: str) -> None:
+        with self._reporting:
+            if self._link and (self._is_running or outcome == Outcome.RETRYING):
+                self._link.report(results=outcome, details=details)
+
+    def _would_start_apart(self) -> bool:
+        """Return True if the script may resume from a file of its own that the other pods lack."""
+        try:
+            launch = Launch.from_environment(self._environment)
+            folder = Path.cwd()
+        except (LaunchError, OSError):
+            return False
+        if launch is None or launch.role is not Role.WORKER or launch.spec.workers.replicas == 1:
+            return False
+        has_checkpoints = launch.spec.checkpoint is not None and not launch.spec.checkpoint.optional
+        if has_checkpoints or isinstance(self._results, StoredResults) or working_directory.volume_of(folder):
+            return False
+        return WorkingDirectory(folder, pod_results.policy_of(self._environment).exclude).has_changed_since(self._began)
+
+    def _can_stay(self) -> bool:
+        """Return True if a restart may follow. Only a container that exits is reported as out of memory."""
+        is_healthy = not self._is_terminating and leftovers.oom_kills() == self._oom_kills
+        return is_healthy and self._link is not None and self._link.may_restart()
+
+    def _termination_message(self) -> str:
+        with suppress(KeyError, OSError):
+            return Path(self._environment[PREFIX + "TERMINATION_LOG"]).read_text(errors="replace")[-KEPT_BYTES:]
+        return ""
+
+    def _await_restart(self) -> bool:
+        """Wait for the order to start the next attempt, and prepare for it. Return False if none comes."""
+        order = self._link.await_restart(lambda: self._is_terminating) if self._link else None
+        if order is None:
+            return False
+        with suppress(KeyError, OSError):
+            os.truncate(self._environment[PREFIX + "TERMINATION_LOG"], 0)
+        self._shared_memory.clear()
+        self._environment = order.applied_to(self._environment)
+        self._processes = PodProcesses(self._environment)
+        # The script's last line may be unfinished.
+        print(f"\npaceline: restart {order.attempt} begins in this pod", file=sys.stderr, flush=True)
+        return not self._is_terminating
+
+
+def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | None":
+    """Return the pod's saved report, or None if the training has no `checkpoint.to`."""
+    if not (json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}).get("to"):
+        return None
+    from paceline.launch.pod import pod_report
+
+    return pod_report.of_pod(environment, output)
+
+
+def _return_freed_buffers() -> None:
+    """Keep glibc from holding on to the buffers of transfers in each thread, at the cost of the pod's memory limit."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 << 10)
+
+
+def _adopt_orphans() -> None:
+    """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
+    with suppress(OSError, AttributeError):  # Only Linux has prctl.
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

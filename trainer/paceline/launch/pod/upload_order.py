@@ -1,0 +1,42 @@
+"""The order in which a pod's changed files count. Pure."""
+
+import posixpath
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from paceline.launch import half_stored
+from paceline.launch.pod.file_history import FileHistory
+
+
+def saves(times: Mapping[str, int], history: FileHistory) -> dict[str, str]:
+    """Return the folder with which each changed file counts, as in `Index.unfinished`, in the order of writing.
+
+    That is its outermost new folder, or else its own. A pass may fall between two files of one checkpoint, so the
+    folder of a series is new as long as all of its files are recent.
+    """
+    stored = {name for name, file in history.files.items() if file.kind != "deleted" and not file.is_set_aside}
+    known = half_stored.folders(stored)
+    young = known - half_stored.folders(stored - {each.name for each in history.changes() if each.before is None})
+    members = Counter(name for name, _ in map(half_stored.series, known) if name)
+    known -= {folder for folder in young if members[half_stored.series(folder)[0]] > 1}
+
+    def save(name: str) -> str:
+        new = (folder for folder in half_stored.parents(name) if folder not in known)
+        return sys.intern(next(new, posixpath.dirname(name)))  # A folder's files share one string.
+
+    # Within one tick of the clock, a file such as `latest` follows the folder beside it.
+    return {name: save(name) for name in sorted(times, key=lambda name: (times[name], -name.count("/"), name))}
+
+
+def groups(folders: Mapping[str, str]) -> Iterator[list[str]]:
+    """Divide the result of `saves` into the shortest runs of names that split no folder."""
+    last = {folder: position for position, folder in enumerate(folders.values())}
+    group = []
+    end = 0
+    for position, (name, folder) in enumerate(folders.items()):
+        group.append(name)
+        end = max(end, last[folder])
+        if position == end:
+            yield group
+            group = []

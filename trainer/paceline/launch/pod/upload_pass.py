@@ -1,0 +1,247 @@
+"""One pass that stores what has changed in a pod's working directory."""
+
+import hashlib
+import math
+import os
+import posixpath
+import stat
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from paceline.base.storage import PIECE
+from paceline.launch import half_stored
+from paceline.launch.pod import upload_order
+from paceline.launch.pod.backlog import Backlog
+from paceline.launch.pod.captured_files import Captured, Obstacle
+from paceline.launch.pod.file_sync import PARTIAL, ChangedFile, FileSync, for_each
+from paceline.launch.pod.pod_archive import BATCH_FILES, PodArchive
+from paceline.launch.pod.pod_messages import Progress, warn_about
+from paceline.launch.pod.unfinished_files import OpenFiles
+from paceline.launch.pod.working_directory import version
+from paceline.launch.result_files import Kind, ResultFile, State
+
+BATCH_BYTES = 64 << 20
+COMMIT_SECONDS = 5.0  # A long pass commits this often, so that one that is cut short keeps its finished folders.
+COMMIT_FILES = 2000  # A large index waits a second longer for each so many files.
+HELD_FILES = 256  # The newest changed files stay open from the start of the pass.
+
+
+class UploadPass:
+    """A pass, which ends with a commit in the script's `state`. Local copies go to `scratch`.
+
+    It first announces the folders that await an upload. Then it lists the files in the order of their writing, whole
+    folders at a time, and the deletions last. So the index is always a state that the directory could have had.
+    """
+
+    def __init__(
+        self, sync: FileSync, archive: PodArchive, backlog: Backlog, open_files: OpenFiles, scratch: Path, state: State
+    ) -> None:
+        self._sync = sync
+        self._archive = archive
+        self._backlog = backlog
+        self._open_files = open_files
+        self._scratch = scratch
+        self._state = state
+        self._changed: dict[str, ChangedFile] = {}  # The files that are not staged yet.
+        self._held: dict[str, Captured] = {}
+        self._obstacles: dict[str, Obstacle] = {}
+        self._appended = set[str]()
+        self._pending: dict[str, str] = {}  # The folder of each file that is not listed yet.
+
+    def run(self, most_bytes: float = math.inf) -> bool:
+        """Store the changes. Return False if some have to wait. Raises OSError or a PacelineError."""
+        archive = self._archive
+        own_round = archive.next_round()
+        try:
+            gone = self._capture_changes()
+            saves = upload_order.saves({name: each.ctime_ns for name, each in self._changed.items()}, archive.history)
+            self._pending = dict(saves)
+            archive.staged = {name: each for name, each in archive.staged.items() if name in saves}
+            archive.history.begin_pass(awaits=archive.next_round() + 1)
+            if saves:
+                self._commit()
+            is_complete = self._store_in_order(most_bytes)
+        finally:
+            for captured in self._held.values():
+                captured.close()
+        if is_complete:
+            self._sync.record_deletions(archive, gone)
+        if self._state is not State.RUNNING:
+            self._finish(saves)
+            return True
+        if saves or gone or self._backlog.error:
+            self._commit()
+        if is_complete and archive.history.confirm(archive.finish_round(own_round), own_round + 1):
+            self._commit()
+        self._backlog.end_pass(self._pending, self._obstacles, saves)
+        return is_complete and Obstacle.CHANGING not in self._obstacles.values()
+
+    def _capture_changes(self) -> set[str]:
+        """Find the changed files, and return the names that are gone."""
+        self._changed, gone = self._sync.changes()
+        if self._state is State.RUNNING and self._changed:
+            for name in sorted(self._changed, key=lambda name: -self._changed[name].ctime_ns)[:HELD_FILES]:
+                if (captured := self._capture(name, may_copy=True)) is not None:
+                    self._held[name] = captured
+            # A captured file may announce others that the first look has missed.
+            self._changed.clear()  # This frees the memory for the second look.
+            self._changed = self._sync.changes()[0]
+            self._changed |= {name: ChangedFile.of(each.status) for name, each in self._held.items()}
+            self._obstacles = {name: each for name, each in self._obstacles.items() if name in self._changed}
+        self._backlog.begin_pass(self._changed)
+        return gone - self._changed.keys()
+
+    def _capture(self, name: str, may_copy: bool = False) -> Captured | None:
+        """Open a file, or note why it has to wait."""
+        try:
+            captured = Captured.of(self._sync.root / name)
+        except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
+            self._obstacles[name] = Obstacle.UNREADABLE if isinstance(error, PermissionError) else Obstacle.CHANGING
+            return None
+        if self._state is State.SUCCEEDED:
+            return captured
+        obstacle = captured.obstacle(name, self._sync.copies.get(name), self._open_files)
+        needs_copy = may_copy and (captured.status.st_size <= PIECE or name in self._backlog.overtaken)
+        if obstacle is None and (not needs_copy or captured.copy_to(self._scratch)):
+            return captured
+        captured.close()
+        self._obstacles[name] = obstacle or Obstacle.CHANGING
+        return None
+
+    def _store_in_order(self, most_bytes: float) -> bool:
+        sizes = {name: each.size for name, each in self._changed.items()}
+        progress = Progress("storing the working directory", sizes, is_announced=self._state is not State.RUNNING)
+        committed_at = time.monotonic()
+        has_listed = False
+        for batch in self._batches(sizes):
+            names = [name for group in batch for name in group]
+            total = sum(sizes[name] for name in names)
+            most_bytes -= total
+            if most_bytes < 0:
+                return False
+            due = committed_at + COMMIT_SECONDS + len(self._archive.history.files) / COMMIT_FILES
+            if has_listed and (total > BATCH_BYTES or time.monotonic() > due):
+                self._commit()
+                committed_at = time.monotonic()
+            for_each(lambda name: self._stage(name, progress), names, sizes)
+            for group in batch:
+                if any(map(self._holds_back, group)):
+                    return False
+                for name in group:
+                    self._list(name)
+            has_listed = True
+        return True
+
+    def _batches(self, sizes: dict[str, int]) -> Iterator[list[list[str]]]:
+        """Yield the groups of files, with small ones together, so that they are uploaded in parallel."""
+        batch: list[list[str]] = []
+        total = 0
+        for group in upload_order.groups(dict(self._pending)):
+            size = sum(sizes[name] for name in group)
+            if batch and (len(batch) == BATCH_FILES or total + size > BATCH_BYTES):
+                yield batch
+                batch = []
+                total = 0
+            batch.append(group)
+            total += size
+        yield batch
+
+    def _holds_back(self, name: str) -> bool:
+        is_changing = self._state is State.RUNNING and self._obstacles.get(name) is Obstacle.CHANGING
+        return is_changing and self._backlog.may_wait_for(self._pending[name])
+
+    def _stage(self, name: str, progress: Progress) -> None:
+        """Upload one file without listing it, unless an earlier pass has done that."""
+        archive = self._archive
+        found = self._changed.pop(name).version
+        if name in self._obstacles or (name in archive.staged and archive.staged[name][0] == found):
+            return
+        if (captured := self._held.get(name) or self._capture(name)) is None:
+            return
+        try:
+            # A newer version may announce files that this pass does not have.
+            file = self._upload(name, captured, progress) if version(captured.status) == found else None
+        finally:
+            captured.close()
+        if file is None:
+            self._backlog.overtaken.add(name)
+            self._obstacles[name] = Obstacle.CHANGING
+        else:
+            archive.staged[name] = found, file
+
+    def _upload(self, name: str, captured: Captured, progress: Progress) -> ResultFile | None:
+        if captured.file is None:
+            return ResultFile("link", name, 0, "", self._archive.index.attempt, target=captured.target)
+        stored = self._sync.copies.get(name)
+        if stored is not None and captured.extends(stored):
+            if stored.size == captured.status.st_size:
+                return stored
+            self._appended.add(name)
+        return upload(self._archive, "files", name, captured, progress)
+
+    def _list(self, name: str) -> None:
+        del self._pending[name]
+        if name not in self._obstacles:
+            self._sync.record(self._archive, *self._archive.staged.pop(name), is_append=name in self._appended)
+
+    def _commit(self) -> None:
+        self._archive.commit(State.RUNNING, set(self._pending.values()))
+
+    def _finish(self, saves: dict[str, str]) -> None:
+        """Set aside the files that the script has left half-written, and write the attempt's last index."""
+        archive = self._archive
+        partial = [name for name in self._obstacles if self._set_aside(name)]
+        warn_about("the script ended while it was writing a file, which is set aside", [n + PARTIAL for n in partial])
+        lost = list(self._obstacles.keys() - partial)
+        warn_about("these files cannot be read, or are still changing, and are not stored", lost)
+        if self._state is not State.SUCCEEDED:
+            archive.history.keep_replaced(archive.history.changes())
+        archive.staged.clear()
+        new = {f"{posixpath.dirname(name)}/" for name in partial if saves[name].endswith("/")}
+        archive.commit(self._state, set(filter(half_stored.NUMBERED.fullmatch, new)))
+
+    def _set_aside(self, name: str) -> bool:
+        path = self._sync.root / name
+        if self._state is State.SUCCEEDED or not (path.is_file() and os.access(path, os.R_OK)):
+            return False
+        captured = Captured.of(path)
+        try:
+            progress = Progress("storing a half-written file", {name: captured.status.st_size}, is_announced=False)
+            file = captured.file and upload(self._archive, "files", name + PARTIAL, captured, progress)
+        finally:
+            captured.close()
+        if file:
+            self._archive.history.files[name + PARTIAL] = replace(file, is_set_aside=True)
+        return bool(file)
+
+
+def upload(archive: PodArchive, kind: Kind, name: str, captured: Captured, progress: Progress) -> ResultFile | None:
+    """Store a file as it was captured. Return None if it has been rewritten meanwhile."""
+    status = captured.status
+    sha256 = ""
+
+    def pieces() -> Iterator[bytes]:
+        nonlocal sha256
+        digest = hashlib.sha256()
+        for piece in captured.pieces():
+            digest.update(piece)
+            progress.add(len(piece))
+            yield piece
+        sha256 = digest.hexdigest()
+
+    stored_as = archive.put(f"{kind}/{name}", pieces, status.st_size)
+    if not captured.still_has(sha256):
+        return None
+    return ResultFile(
+        kind,
+        name,
+        status.st_size,
+        sha256,
+        archive.index.attempt,
+        stored_as=stored_as,
+        modified=status.st_mtime_ns,
+        is_executable=bool(status.st_mode & stat.S_IXUSR),
+    )

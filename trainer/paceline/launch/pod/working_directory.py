@@ -1,0 +1,91 @@
+"""The files in a pod's working directory that would end with the pod."""
+
+import os
+import re
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+
+from paceline.base.files.credentials import CREDENTIALS
+from paceline.launch import submitted_code
+from paceline_core.errors import UsageError
+
+CACHES = ("__pycache__", ".cache", ".nv", ".triton")  # In an image's home folder, the second also holds tokens.
+MOUNTS = Path("/proc/self/mountinfo")
+EMPTY_DIR = re.compile(r"/kubernetes\.io~empty-dir/| - tmpfs ")  # In the line of such a volume, on disk or in memory.
+
+
+class WorkingDirectory:
+    """A folder without its caches, its mounted volumes and what the patterns exclude. Raises UsageError."""
+
+    def __init__(self, path: Path, exclude: Sequence[str] = ()) -> None:
+        self.path = path.resolve()
+        try:
+            self._excluded = GitIgnoreSpec.from_lines(exclude) if exclude else None
+        except ValueError as error:
+            raise UsageError(f"spec.results.exclude: {error}; correct that pattern") from None
+
+    def files(self) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the relative path and the status of each file and link."""
+        mounts = _mounts()
+        prefixes = [""]
+        while prefixes:
+            prefix = prefixes.pop()
+            for entry, status in _entries(self.path / prefix):
+                name = prefix + entry.name
+                if entry.path in mounts:
+                    continue
+                if stat.S_ISDIR(status.st_mode):
+                    if entry.name not in CACHES and not self.excludes(f"{name}/"):
+                        prefixes.append(f"{name}/")
+                elif (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)) and not self.excludes(name):
+                    yield name, status
+
+    def excludes(self, name: str) -> bool:
+        """Return True if a pattern matches this path."""
+        return self._excluded is not None and bool(self._excluded.match_file(name))
+
+    def versions(self) -> dict[str, int]:
+        """Return the version of each file and link."""
+        return {name: version(status) for name, status in self.files()}
+
+    def has_changed_since(self, nanoseconds: int) -> bool:
+        """Return True if a file was written after this Unix time."""
+        return any(status.st_ctime_ns >= nanoseconds for _, status in self.files())
+
+
+def version(status: os.stat_result) -> int:
+    """Return a number that changes when a file does."""
+    return hash((status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+
+
+def may_leave_the_pod(name: str) -> bool:
+    """Return False for credentials, and for names that an index cannot hold."""
+    return name.isprintable() and not CREDENTIALS.match_file(name)
+
+
+def volume_of(folder: Path) -> Path | None:
+    """Return the mount point of the volume on which a folder outlives the pod, or None."""
+    mounts = _mounts()
+    mount = next(parent for parent in (folder, *folder.parents) if str(parent) in mounts or parent.is_mount())
+    is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve())
+    return None if is_own or EMPTY_DIR.search(mounts.get(str(mount), "")) else mount
+
+
+def _mounts() -> dict[str, str]:
+    """Return the line of each mount point. `os.path.ismount` misses a volume on the same disk."""
+    with suppress(FileNotFoundError):
+        lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
+        return {line.split(" ")[4].replace("\\040", " "): line for line in lines}
+    return {}
+
+
+def _entries(folder: Path) -> Iterator[tuple[os.DirEntry[str], os.stat_result]]:
+    # The script may remove anything at any time.
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(folder) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):
+                yield entry, entry.stat(follow_symlinks=False)

@@ -1,0 +1,26 @@
+"""Prepare a worker's Python: fix its hash seed, and make it load this folder's sitecustomize.py before the script."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from paceline_core.lifecycle.launch import PREFIX
+
+HASH_SEED = "0"
+
+
+def environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment. A worker's gets this folder first on PYTHONPATH, and a hash seed.
+
+    With one hash seed, a set of strings has the same order in every worker, attempt and resumed run. The default is
+    applied here and not by the operator, because a pod's `env` would override the user's `envFrom` and image.
+    """
+    if variables.get(PREFIX + "ROLE") != "worker":
+        return dict(variables)
+    return with_hooks(variables) | {"PYTHONHASHSEED": variables.get("PYTHONHASHSEED") or HASH_SEED}
+
+
+def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment with this folder first on PYTHONPATH."""
+    paths = [str(Path(__file__).parent), *filter(None, [variables.get("PYTHONPATH")])]
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}

@@ -1,1 +1,0 @@
-"""Measure a training and export the results. Nothing here decides what happens to it."""

@@ -1,0 +1,1 @@
+"""The patches and private APIs of torch that only the training needs."""

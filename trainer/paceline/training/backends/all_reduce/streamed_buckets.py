@@ -1,0 +1,125 @@
+"""Large gradients on a CPU, which the streaming ring reads from their own memory."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from paceline.base._torch.tensors import has_own_memory
+from paceline.training._torch.sealed_tensors import seal
+from paceline.training.backends.all_reduce.reduction_bucket import GradientBucket, ReductionBucket
+from paceline.training.backends.all_reduce.ring_rounds import Summand
+
+
+class StreamedBucket(ReductionBucket):
+    """Gradients whose means are streamed into a buffer, so that the reduction can be repeated in a rebuilt ring."""
+
+    _summands: Sequence[Summand] = ()
+
+    def launch(self, group: Any) -> None:
+        """Start averaging the current gradients. Raises RuntimeError if one is sparse."""
+        buffer = self._begin()
+        gradients: list[Any] = self._gradients
+        if self.adds and all(_is_flat(gradient, buffer.flat.dtype) for gradient in gradients):
+            buffer.presence.fill_(1)
+            self._fill_common()
+            sources = [gradient.detach() for gradient in gradients]
+        else:
+            self._fill()
+            sources = buffer.views
+        pairs = zip(sources, buffer.views, strict=True)
+        self._summands = [Summand(source.view(-1), target.view(-1), self.watches) for source, target in pairs]
+        self._divisor = 1
+        flags = Summand(buffer.flags, buffer.flags, judges=self._summands)
+        self._work = group.mean([*self._summands, flags], self.world_size)
+
+    def write(self) -> list[int]:
+        """Copy the means into the gradients, and return the indices of parameters that have none on any worker."""
+        nowhere = super().write()
+        _seal_if_finite(self.parameters, self._buffer.flags)
+        return nowhere
+
+    def _check_own(self, _: Sequence[torch.Tensor | None]) -> None:
+        self._own_norms = [(i, torch.inf) for i, summand in enumerate(self._summands) if not summand.is_finite()]
+        self._summands = ()
+
+
+class InPlaceBucket(GradientBucket):
+    """Gradients of one dtype that are overwritten with their means, without a buffer.
+
+    A gradient is copied only if it is not contiguous, or if another tensor shares its memory. A parameter without a
+    gradient on any worker keeps none. If only some workers have one, the others count as zeros.
+    """
+
+    def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
+        super().__init__(parameters, world_size)
+        # Whether each gradient is present, and then whether any is not finite.
+        self._flags = torch.empty(len(parameters) + 1, dtype=parameters[0].dtype, device="cpu")
+        self._summands: list[Summand] = []
+        self._copies: dict[int, torch.Tensor] = {}
+        self._not_finite: int | None = None
+        self._work: Any = None
+
+    def own_not_finite(self) -> int | None:
+        """Return the index of the first parameter whose local gradient was not finite, or None."""
+        return self._not_finite
+
+    def launch(self, group: Any) -> None:
+        """Start averaging the current gradients. Raises RuntimeError if one is sparse."""
+        self._summands = []
+        self._copies = {}
+        self._flags.fill_(1)
+        for index, parameter in enumerate(self.parameters):
+            values = parameter.grad
+            if values is None:
+                values = self._copies[index] = parameter.new_zeros(parameter.shape)
+                self._flags[index] = 0
+            elif not (_is_flat(values, parameter.dtype) and has_own_memory(values)):
+                values = self._copies[index] = parameter.new_empty(parameter.shape).copy_(values)
+            flat = values.detach().view(-1)
+            self._summands.append(Summand(flat, flat, self.watches))
+        flags = Summand(self._flags, self._flags, judges=self._summands)
+        self._work = group.mean([*self._summands, flags], self.world_size)
+
+    def wait(self) -> None:
+        """Wait for the means."""
+        self._work.wait()
+        self._work = None
+
+    def drain(self) -> None:
+        """Do nothing, because this ring is never rebuilt."""
+
+    def differs(self) -> bool:
+        """Return False, because no replacement can have joined."""
+        return False
+
+    def write(self) -> list[int]:
+        """Give the copied gradients their means, and return the parameters that have none on any worker."""
+        self._not_finite = next((i for i, summand in enumerate(self._summands) if not summand.is_finite()), None)
+        nowhere = []
+        for index, mean in self._copies.items():
+            parameter = self.parameters[index]
+            if parameter.grad is not None:
+                parameter.grad.copy_(mean)
+            elif self._flags[index]:
+                parameter.grad = torch.empty_like(parameter, requires_grad=False).copy_(mean)
+            else:
+                nowhere.append(index)
+        self._summands = []
+        self._copies = {}
+        _seal_if_finite(self.parameters, self._flags)
+        return nowhere
+
+
+def _seal_if_finite(parameters: Sequence[torch.Tensor], flags: torch.Tensor) -> None:
+    """Spare the step its check of these means, if every worker has found its own gradients finite."""
+    for parameter in () if flags.numpy()[-1] else parameters:
+        if parameter.grad is not None and parameter.grad.dtype == flags.dtype:
+            seal(parameter.grad)
+
+
+def _is_flat(gradient: torch.Tensor | None, dtype: torch.dtype) -> bool:
+    """Return True if the gradient exists, and its memory can be sent as it is."""
+    if gradient is None or gradient.layout is not torch.strided:
+        return False
+    return gradient.dtype == dtype and gradient.is_contiguous()

@@ -1,0 +1,38 @@
+"""Choose the backend for a training's topology, strategy and model."""
+
+import torch
+
+from paceline.training.backends.all_reduce.backend import AllReduceBackend
+from paceline.training.backends.base import TrainingBackend, WorkerContext
+from paceline.training.backends.native.backend import NativeBackend
+from paceline.training.backends.parameter_server.client.backend import ParameterServerBackend
+from paceline.training.backends.parameter_server.local_steps.backend import LocalStepsBackend
+from paceline.training.backends.sharded import setup
+from paceline.training.backends.sharded.backend import ShardedBackend
+from paceline.training.model.description import is_sharded, trained_parameters
+from paceline_core.errors import UsageError
+
+
+def connect(
+    context: WorkerContext,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    total_steps: int | None,
+    native: NativeBackend | None = None,
+) -> TrainingBackend:
+    """Create the backend, and join the training with the first model. It takes over from `native`."""
+    spec = context.launch.spec
+    store = native.hand_over() if native else None
+    backend: TrainingBackend
+    if is_sharded(model, trained_parameters(optimizer)):
+        if not spec.ring:
+            raise UsageError(setup.NEEDS_RING)
+        backend = ShardedBackend(context, model, optimizer, total_steps, store, native.connections() if native else ())
+    elif spec.ring:
+        backend = AllReduceBackend(context, model, optimizer, total_steps, store)
+    elif spec.knobs.local is not None:
+        backend = LocalStepsBackend(context)
+    else:
+        backend = ParameterServerBackend(context)
+    backend.add(model, optimizer, total_steps)
+    return backend

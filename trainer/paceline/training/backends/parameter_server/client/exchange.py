@@ -1,0 +1,505 @@
+"""One optimizer's exchange with the parameter servers: join once, then push gradients and pull parameters."""
+
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from operator import is_not
+from typing import Any, NamedTuple
+
+import torch
+
+from paceline.base._torch.optimizer_hooks import ADDED_LATE
+from paceline.base.terminal import script_warnings
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.telemetry import metrics
+from paceline.training._torch.grad_scaler import report_overflow, start_scaling, was_unscaled
+from paceline.training._torch.tensor_watcher import Changed, TensorWatcher
+from paceline.training.backends.parameter_server.client.gradient_buckets import GradientBuckets
+from paceline.training.backends.parameter_server.client.local_optimizer_state import LocalOptimizerState
+from paceline.training.backends.parameter_server.client.parameter_targets import Targets
+from paceline.training.backends.parameter_server.client.server_connections import ServerConnections
+from paceline.training.backends.parameter_server.client.shard_connection import (
+    Commit,
+    PushAnswer,
+    ShardConnection,
+    answers,
+)
+from paceline.training.backends.parameter_server.client.table_group import TableGroup
+from paceline.training.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
+from paceline.training.backends.parameter_server.messages import PushEnd
+from paceline.training.model import optimizers, weight_checksum
+from paceline.training.model.description import local_parameters, trained_parameters
+from paceline.training.model.signature import Signature
+from paceline.training.model.table_layout import Ids
+from paceline_core.errors import UsageError
+from paceline_core.knobs import Encoding
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting.finiteness import NONFINITE
+from paceline_core.updates.buckets import Bucket, ShardPlan
+
+SHOWN = 3  # The number of changed parameters that a warning names.
+UNSAVED = "this worker's changes after its last step are not saved; only worker-%d's are"
+Encode = Callable[[Bucket], list[memoryview]]
+log = logging.getLogger("paceline")
+
+
+@dataclass(frozen=True)
+class ModelAndOptimizer:
+    """The model and optimizer of one call of paceline.distribute(). Calls are numbered from 0."""
+
+    number: int
+    model: torch.nn.Module
+    optimizer: torch.optim.Optimizer
+    signature: Signature
+
+
+class LocalRound(NamedTuple):
+    """What a push says about the local steps behind it; see `PushEnd`. The defaults describe one gradient."""
+
+    weight: float = 1.0
+    steps: int = 0
+    partial: bool = False
+    last: bool = False
+
+
+ONE_GRADIENT = LocalRound()
+
+
+@dataclass(frozen=True)
+class PendingPush:
+    """A push in flight: its commits, the script's changes that it carries, and when sending began."""
+
+    commits: Sequence[Commit]
+    changed: Changed
+    began: float
+    changed_tables: tuple[int, ...] = ()
+
+    @property
+    def answer(self) -> PushAnswer | None:
+        """Return the first connection's answer once all have been answered, and None until then."""
+        futures = [commit.answer for commit in self.commits]
+        return futures[0].result() if all(future.done() and future.exception() is None for future in futures) else None
+
+    def wanted(self) -> int:
+        """Wait for the answers, and return the number of local steps that they request next, or 0."""
+        return max(answer.outcome.local for answer in answers(self.commits))
+
+
+class Exchange:
+    """The exchange of one optimizer group. `others` are the parameters that earlier groups train.
+
+    If `is_watched` is True, the script's changes to parameters between steps are applied for all workers. `encode`
+    compresses a bucket of gradients. `called` returns the version at which the servers last warned that this worker is
+    late. `tables` are the optimizer's embedding tables, if it has any.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        group: ModelAndOptimizer,
+        telemetry: WorkerTelemetry,
+        observer: Observer,
+        others: Collection[torch.Tensor] = (),
+        is_watched: bool = True,
+        encode: Encode | None = None,
+        called: Callable[[], int] = lambda: 0,
+        tables: TableGroup | None = None,
+    ) -> None:
+        self.tables = tables
+        self.launch = launch
+        self.group = group
+        self._encode = encode
+        self._called = called
+        self._greatest_delay = launch.spec.knobs.greatest_delay
+        self._metrics = telemetry.metrics
+        self._clock = telemetry.clock
+        self._slowest_servers = telemetry.machine.slowest_servers
+        self._injected_delay = telemetry.injected_delay
+        gradients = launch.spec.gradients
+        self._plan = group.signature.plan(launch.spec.server.replicas, gradients.bucket_bytes)
+        self.parameters = local_parameters(group.optimizer)
+        self._trained = trained_parameters(group.optimizer)
+        if gradients.encoding is not Encoding.FLOAT32 and tables:
+            log.warning("gradients.encoding has no effect on the rows of embedding tables")
+        elif gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
+            log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")
+        self._targets = Targets(self.parameters)
+        self._connections = ServerConnections(self._plan, gradients.connections, self._connect)
+        if tables:
+            tables.sources = self._connections.first_lanes
+        self.untrained = UntrainedChanges(group.model, group.signature)
+        self.untrained.leave_out(others)
+        self.version = 0
+        self._lowest = 0
+        self.local_steps = 0  # The number that the servers request for the next push, if any.
+        self.reached = 0  # The lost worker's last applied step.
+        self.number = 0  # The number of the optimizer's last step.
+        self.shared = 0, 0  # The servers reduce gradients and distribute buffers.
+        self._has_snapshot = False  # This process continues from a lost worker's snapshot.
+        self._is_early = False  # The script is stepping before it has reached the snapshot's data position.
+        self.steps_to_replay = 0  # The steps that remain to be replayed.
+        self._first = True  # This process has not sent a step yet.
+        self.save_requested = 0  # The checkpoint for which the last answer requests a snapshot, or 0.
+        self.save_last = False  # The training ends with that checkpoint.
+        self.update_seconds = 0.0  # The latest update on the slowest server, and the last step's pulls.
+        self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
+        self._ignored = False
+        self.gradients = GradientBuckets(
+            self.parameters,
+            group.signature,
+            self._plan,
+            self._send_bucket,
+            observer.gradient_ready,
+            gradients.overlap,
+            gradients.on_non_finite.checks_gradients,
+            self._is_late,
+            is_merged=launch.world_size > 1 and launch.spec.knobs.quorum != 1,
+        )
+        self._state = LocalOptimizerState(group.optimizer, self.parameters)
+        self._join()
+        self._is_watched = is_watched
+        self._watcher = TensorWatcher(lambda: self.parameters if is_watched else ())
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Return the script's optimizer."""
+        return self.group.optimizer
+
+    def step(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> LastStep:
+        """Push this step's gradients, and return when the model holds the parameters for the next forward pass.
+
+        `changed` are the script's changes to parameters, if the caller knows them.
+        """
+        last = self._replay() if self.skips_step else self.take(self.push(local, changed))
+        self._max_norm = math.inf
+        return last
+
+    def push(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> PendingPush:
+        """Start a push. The gradients' memory must stay untouched until `take` returns."""
+        if self.number and weight_checksum.due(self.number, None):
+            self.untrained.find_missed()
+        # All of these are started before any is read, so that the host waits for a device once.
+        read_changed = self._start_comparison(changed)
+        read_untrained = self.untrained.start_comparison()
+        read_scaling = start_scaling(self.group.optimizer)
+        if self.tables:
+            self.tables.begin_step(self.group.optimizer)
+        changed_rows = self.tables.changes() if self.tables else {}
+        absent, not_finite, late = self.gradients.finish(was_unscaled(self.group.optimizer))
+        checks = self.launch.spec.gradients.on_non_finite.checks_gradients
+        rows = self.tables.gradients(checks) if self.tables else None
+        if rows and not_finite is None and rows.not_finite is not None:
+            not_finite = len(self.parameters) + rows.not_finite
+        scaled = read_scaling()
+        untrained = read_untrained()
+        changed = read_changed()
+        settings = self._settings()
+        is_lowest = self._lowest == self.launch.ordinal
+        if self.is_restarted_replacement and self._first:
+            is_lowest = False
+            if changed.all or changed_rows or self._state.is_loaded:
+                absent = self._discard_loaded(absent, changed)
+                changed = Changed([], [])
+                changed_rows = {}
+        self._push_changed(changed)
+        if is_lowest and changed_rows:
+            self._push_changed_rows(changed_rows)
+        payload = PushEnd(
+            absent,
+            settings,
+            unscale=scaled.unscale,
+            found_inf=scaled.found_inf,
+            max_norm=self._max_norm if self._max_norm < math.inf else None,
+            not_finite=None if scaled.found_inf else not_finite,
+            changed=tuple(changed.all),
+            certain=tuple(changed.certain),
+            changed_tables=tuple(changed_rows),
+            has_state=self._state.is_loaded,
+            touched=() if is_lowest else tuple(untrained),
+            late=late,
+            weight=local.weight,
+            local=local.steps,
+            partial=local.partial,
+            last=local.last,
+        )
+        began = time.perf_counter()
+        packed = self.untrained.pack(untrained) if is_lowest else {}
+        if not self._is_watched:  # Copy them, because the script may continue before they are sent.
+            packed = {number: memoryview(bytes(data)) for number, data in packed.items()}
+            self.untrained.mark_sent()
+        header = self._header(FrameKind.COMMIT)
+        if self.tables:  # A gradient is as stale as its oldest prefetched rows.
+            header = replace(header, version=self.tables.oldest_version)
+        commits = self._send_commits(header, payload, packed, rows.payloads if rows and not late else ())
+        return PendingPush(commits, changed, began, payload.changed_tables)
+
+    def take(self, push: PendingPush) -> LastStep:
+        """Wait for the answers to a push, and install the parameters."""
+        found = answers(push.commits)
+        self._charge(push.began, found)
+        self._find_slowest_server(found)
+        if found[0].outcome.reason == NONFINITE:
+            report_overflow(self.group.optimizer)
+        self._warn_if_ignored(found[0], push)
+        self._install(found)
+        self.number = self.number + 1
+        self._first = False
+        self.save_requested, self.save_last = max((answer.outcome.save, answer.outcome.last) for answer in found)
+        return LastStep(found[0].version, found[0].outcome.delay, found[0].accepted, found[0].outcome.reason)
+
+    @property
+    def skips_step(self) -> bool:
+        """Return True if the next step was already made by the lost worker."""
+        return self._is_early or self.steps_to_replay > 0
+
+    def clip_next_step(self, max_norm: float) -> None:
+        """Have the servers clip the mean gradient of the next step to at most this norm."""
+        self._max_norm = min(self._max_norm, max_norm)
+
+    def resume_after(self, number: int) -> None:
+        """Continue the count of steps from a snapshot."""
+        self.number = number
+
+    def replace_lost_worker(self, number: int, reached: int = 0, is_early: bool = False) -> None:
+        """Replace a lost worker from its snapshot after step `number`, and replay the steps since.
+
+        `reached` is the last step to replay according to a checkpoint, or 0 to use the step that the servers report. If
+        `is_early` is True, the steps before `refetch` are skipped too, and not counted.
+        """
+        self.number = number
+        self.steps_to_replay = max(0, (reached or self.reached) - number)
+        self._has_snapshot = number > 0
+        self._is_early = is_early and number > 0
+        self.gradients.set_replaying(self.skips_step)
+
+    def refetch(self) -> None:
+        """Fetch parameters and buffers from the servers, discarding the script's local changes."""
+        self._is_early = False
+        self.gradients.set_replaying(self.skips_step)
+        self._state.drop()
+        found = self._commit(self._header(FrameKind.JOIN, step=self.number), None, {})
+        self._install(found, joining=True)
+        self._watcher.compare_whole(found[0].outcome.watched)  # Like the other workers, which have seen these change.
+        self._watcher.reset()
+
+    def fetch_optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]] | None:
+        """Return the servers' optimizer state, or None while the optimizer holds a state that the script loaded."""
+        if self._state.is_loaded:
+            return None
+        return self._state.unpack(self._connections.fetch_states(self._header(FrameKind.ASK_STATE)))
+
+    def loaded_state(self) -> dict[int, dict[str, Any]] | None:
+        """Return the optimizer state that the script has loaded since the last step, by parameter, or None."""
+        return self._state.loaded()
+
+    def has_changed_parameters(self) -> bool:
+        """Return True if the script has changed a parameter's values since the last step."""
+        return bool(self._still_fitting(self._watcher.changes()).certain)
+
+    def leave(self, changed: Changed | None = None) -> None:
+        """Send what the script changed after its last step, such as reloading the best weights, and disconnect."""
+        if self.skips_step:  # The script ended during the replay, so it has nothing newer than the servers.
+            self._connections.close()
+            return
+        changed_rows = self.tables.changes() if self.tables else {}
+        changed = self._still_fitting(changed or self._watcher.changes())
+        untrained = self.untrained.changed_at_the_end()
+        if not self.launch.spec.knobs.waits_for_all:  # This worker's parameters may be stale.
+            changed = Changed(changed.certain, [])
+        if self._lowest != self.launch.ordinal:
+            if changed.certain or changed_rows:
+                log.warning(UNSAVED, self._lowest)
+        elif changed.all or untrained or changed_rows:
+            settings = self._settings()
+            self._push_changed(changed)
+            self._push_changed_rows(dict.fromkeys(changed_rows))  # Other workers may still update any row.
+            payload = PushEnd(
+                [],
+                settings,
+                changed=tuple(changed.all),
+                certain=tuple(changed.certain),
+                changed_tables=tuple(changed_rows),
+                has_state=self._state.is_loaded,
+                final=True,
+            )
+            self._commit(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained))
+        self._connections.close()
+
+    @property
+    def traffic(self) -> tuple[int, int]:
+        """Return the payload bytes sent and received since the start or the last reconnect."""
+        return self._connections.traffic
+
+    def _start_comparison(self, known: Changed | None) -> Callable[[], Changed]:
+        return self._watcher.start_comparison() if known is None else lambda: known
+
+    def _connect(self, shard: ShardPlan, lane: int) -> ShardConnection:
+        def retried() -> None:
+            self._metrics.add(metrics.RETRIES, 1, "reset")
+
+        group = self.group
+        delay = self._injected_delay
+        return ShardConnection(
+            self.launch, group.number, group.signature, shard, lane, self._targets, retried, delay, self.tables
+        )
+
+    def _join(self) -> None:
+        self._targets.load()
+        untrained = self.untrained.everything() if self.launch.ordinal == 0 else {}
+        self._install(self._commit(self._header(FrameKind.JOIN, step=0), None, untrained), joining=True)
+        if self.tables:
+            self.tables.drop_initial_rows()
+
+    @property
+    def is_restarted_replacement(self) -> bool:
+        """Return True in a replacement whose script starts from the beginning."""
+        return self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all and not self._has_snapshot
+
+    def _is_late(self) -> bool:
+        """Return True if the next gradient would certainly be rejected as stale."""
+        return self._greatest_delay is not None and self._called() > self.version + self._greatest_delay
+
+    def _replay(self) -> LastStep:
+        """Skip the update of a replayed step. The step runs only for its effects on the script's own objects."""
+        if self.tables:
+            self.tables.set_version(self.version, keeps_prefetched=False)
+        if not self._is_early:
+            self.number += 1
+            self.steps_to_replay -= 1
+            if not self.steps_to_replay:
+                self.refetch()
+        return LastStep(self.version - self.steps_to_replay, 0, True, "")
+
+    def _settings(self) -> list[dict[str, Any]]:
+        """Return the optimizer's current settings. Raises UsageError if its parameters have changed."""
+        optimizer = self.group.optimizer
+        settings = self.group.signature.settings
+        now = trained_parameters(optimizer)
+        if len(now) != len(self._trained) or any(map(is_not, now, self._trained)):
+            raise UsageError(ADDED_LATE)
+        if len(optimizer.param_groups) != len(settings):
+            raise UsageError(ADDED_LATE)
+        return list(optimizers.settings(optimizer))
+
+    def _push_changed(self, changed: Changed) -> None:
+        """Send the script's changes to parameters."""
+        if not changed.all:
+            return
+        if converted := sorted({*changed.all} - {*self._still_fitting(changed).all}):
+            info = self.group.signature.parameters[converted[0]]
+            now = self.parameters[converted[0]]
+            raise UsageError(
+                f"{info.name} was {info.dtype} in paceline.distribute() and is {now.dtype} now; convert the model "
+                "before that call, or convert a copy"
+            )
+        self._targets.refresh()
+        self._targets.load()
+        for shard in self._plan:
+            for bucket in shard.buckets:
+                if any(cut.parameter in changed.all for cut in bucket.slices):
+                    pieces = self._targets.pieces(bucket)
+                    self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, pieces, self._targets.transfers)
+
+    def _push_changed_rows(self, changes: Mapping[int, Ids | None]) -> None:
+        """Send the script's changes to tables."""
+        for ordinal, connection in enumerate(self._connections.first_lanes):
+            for number, pieces in enumerate(self.tables.changed_rows(changes, ordinal) if self.tables else ()):
+                connection.push(self._header(FrameKind.CHANGED_ROWS, bucket=number), pieces)
+
+    def _still_fitting(self, changed: Changed) -> Changed:
+        """Leave out the parameters that the script has converted, for example with half() before an export."""
+        infos = self.group.signature.parameters
+        return Changed(*([n for n in each if fits(self.parameters[n], infos[n])] for each in changed))
+
+    def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
+        """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
+        log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
+        self._state.drop()
+        return list(range(len(self.parameters))) if changed.all else absent
+
+    def _send_bucket(self, shard: int, bucket: int, pieces: list[memoryview], transfers: Sequence[Any]) -> None:
+        if self._encode is not None:
+            pieces = self._encode(self._plan[shard].buckets[bucket])
+        self._queue(FrameKind.PUSH, shard, bucket, pieces, transfers)
+
+    def _queue(
+        self, kind: FrameKind, shard: int, bucket: int, pieces: list[memoryview], transfers: Sequence[Any]
+    ) -> None:
+        self._connections.push(shard, self._header(kind, bucket=bucket), pieces, transfers)
+
+    def _commit(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[PushAnswer]:
+        return answers(self._send_commits(header, payload, untrained))
+
+    def _send_commits(
+        self,
+        header: Header,
+        payload: PushEnd | None,
+        untrained: dict[int, memoryview],
+        rows: Sequence[list[memoryview]] = (),
+    ) -> list[Commit]:
+        self._targets.refresh()
+        return self._connections.commit(header, payload, untrained, self._state.pack, rows)
+
+    def _find_slowest_server(self, found: Sequence[PushAnswer]) -> None:
+        """Record which server took the longest for its update and this step's pulls, and how long."""
+        lanes = len(found) // len(self._connections.first_lanes)  # The answers are ordered by server.
+        seconds = [
+            answer.outcome.update_seconds + (self.tables.server_seconds[index // lanes] if self.tables else 0.0)
+            for index, answer in enumerate(found)
+        ]
+        self.update_seconds = max(seconds)
+        self._slowest_servers.append(seconds.index(self.update_seconds) // lanes)
+
+    def _charge(self, started: float, found: Sequence[PushAnswer]) -> None:
+        """Split the exchange into phases: sending until the last connection has sent, then waiting for all answers."""
+        sent = max(a.sent for a in found)
+        self._clock.enter("send", at=started)
+        self._clock.enter("wait", at=sent)
+        self._clock.enter("receive", at=max(a.begun for a in found))
+        self._clock.enter("apply", at=max(a.done for a in found))
+
+    def _warn_if_ignored(self, answer: PushAnswer, push: PendingPush) -> None:
+        if answer.outcome.ignored and not self._ignored:
+            self._ignored = True
+            signature = self.group.signature
+            infos = [signature.parameters[i] for i in push.changed.certain]
+            infos += [signature.tables[i] for i in push.changed_tables]
+            names = ", ".join(info.name for info in infos[:SHOWN])
+            script_warnings.warn(
+                "this worker changed %s between two steps, but when updates do not wait for all workers, only "
+                "worker-%d's changes are applied",
+                names,
+                answer.outcome.lowest,
+            )
+
+    def _install(self, found: Sequence[PushAnswer], joining: bool = False) -> None:
+        for answer in found:
+            if answer.untrained is not None:
+                self.untrained.install(answer.untrained)
+        self._targets.finish()
+        self.version = found[0].version
+        if self.tables:
+            self.tables.set_version(self.version, keeps_prefetched=found[0].accepted and not joining)
+        self._lowest = found[0].outcome.lowest
+        self.reached = max(self.reached, found[0].outcome.reached)
+        self.local_steps = max(answer.outcome.local for answer in found)
+        if not joining:
+            self._state.drop()
+            self._watcher.reset()
+
+    def _header(self, kind: FrameKind, bucket: int = 0, step: int | None = None) -> Header:
+        number = self.number + 1 if step is None else step
+        return Header(
+            kind,
+            bytes.fromhex(self.launch.training_id),
+            self.launch.ordinal,
+            self.launch.incarnation,
+            number,
+            self.version,
+            bucket,
+        )

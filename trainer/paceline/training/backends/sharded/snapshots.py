@@ -1,0 +1,37 @@
+"""Choose the snapshot from which a worker of a sharded model resumes. The mesh may have changed."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from paceline.training.checkpoint.restore import Restored
+from paceline.training.checkpoint.snapshot import WorkerSnapshot
+
+NOBODY = -1  # A worker that resumes from a snapshot of this rank gets other random numbers.
+
+
+def choose(fetched: bytes, restored: Restored, rank: int, data_ranks: list[int], world_size: int) -> bytes:
+    """Return this worker's snapshot. In another mesh, it lacks the digests of the first run's optimizer shards."""
+
+    def state_of(worker: int) -> bytes:
+        return fetched if worker == rank else restored.worker_state(worker)
+
+    chosen = of_data_rank(fetched, state_of, rank, data_ranks.index(rank))
+    if not chosen:
+        return chosen
+    snapshot = WorkerSnapshot.decode(chosen)
+    is_same_mesh = (snapshot.data_ranks, restored.manifest.workers) == (data_ranks, world_size)
+    if is_same_mesh or not any(snapshot.initial_state_digests or ()):
+        return chosen
+    return replace(snapshot, initial_state_digests=None).encode()
+
+
+def of_data_rank(fetched: bytes, state_of: Callable[[int], bytes], rank: int, data_rank: int) -> bytes:
+    """Return the snapshot of a worker that had this data-parallel rank. `fetched` is that of any worker.
+
+    Workers with the same batches thus get the same data position and random state, as their dropout needs.
+    """
+    ranks = WorkerSnapshot.decode(fetched).data_ranks if fetched else None
+    if not ranks:
+        return fetched
+    source = WorkerSnapshot.decode(state_of(ranks[min(data_rank, len(ranks) - 1)]))
+    return replace(source, rank=rank if data_rank < len(ranks) else NOBODY).encode()

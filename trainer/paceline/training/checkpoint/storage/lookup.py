@@ -1,0 +1,80 @@
+"""Resolve a checkpoint storage location, and find the newest intact checkpoint in it."""
+
+import math
+from collections.abc import Container
+from pathlib import Path
+
+from paceline.training.checkpoint.manifest import DAMAGE_NOTE, FROZEN, Manifest, size_problems
+from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
+from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of, verified
+from paceline_core.errors import CheckpointDamaged
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.manifest.checkpoint_policy import is_in_object_store
+
+
+def place_of(text: str) -> CheckpointLocation:
+    """Return the storage location for a folder path or an object store URL."""
+    return CheckpointLocation(text.rstrip("/")) if is_in_object_store(text) else Folder(text)
+
+
+def root(launch: Launch) -> CheckpointLocation | None:
+    """Return the storage location of a training's checkpoints, or None if it saves none."""
+    policy = launch.spec.checkpoint
+    if policy is None or (policy.to is None and launch.output is None):
+        return None
+    return place_of(policy.to).inside(launch.training) if policy.to else Folder(Path(str(launch.output), FOLDER))
+
+
+def of_step(root: CheckpointLocation, step: int) -> CheckpointLocation:
+    """Return the location of a step's checkpoint, which may not exist yet."""
+    return root.inside(f"step-{step:09d}")
+
+
+def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> None:
+    """Remove what killed or abandoned saves left behind, for steps earlier than `before`."""
+    for location in root.unfinished():
+        if step_of(location.name) < before:
+            location.discard()
+
+
+def problems(location: CheckpointLocation, manifest: Manifest, reads: bool = True) -> list[str]:
+    """Return a message for each missing or corrupt file.
+
+    If `reads` is False, use one listing to find what rules out a resume. That may not need the frozen weights.
+    """
+    sizes = location.sizes()
+    found = size_problems(location, [file for file in manifest.files if reads or FROZEN not in file.name], sizes)
+    if not reads and DAMAGE_NOTE in sizes:
+        found.append(f"{location}/{DAMAGE_NOTE}: a resume has found damage; after a repair, remove this file")
+    for file in manifest.files if reads else ():
+        try:
+            for _ in verified(location, file) if sizes.get(file.name) == file.nbytes else ():
+                pass
+        except CheckpointDamaged as error:
+            found.append(str(error))
+    return found
+
+
+def newest(
+    root: CheckpointLocation, reads: bool = True, damaged: Container[Manifest] = ()
+) -> tuple[CheckpointLocation, Manifest, list[str]] | None:
+    """Return the newest intact checkpoint, its manifest and the problems of newer ones, or None if none exists.
+
+    If `reads` is False, only file sizes are checked. Raises CheckpointDamaged if every checkpoint is corrupt, and
+    CheckpointTooNew or a store's error instead of skipping one that is too new or cannot be read.
+    """
+    skipped: list[str] = []
+    for location in root.complete():
+        try:
+            manifest = location.manifest()
+            if manifest is None:
+                continue
+            found = [f"{location}: is damaged"] if manifest in damaged else problems(location, manifest, reads)
+            if not found:
+                return location, manifest, skipped
+            skipped += found
+        except CheckpointDamaged as error:
+            skipped.append(str(error))
+    if skipped:
+        raise CheckpointDamaged("; ".join(skipped))
+    return None

@@ -1,0 +1,272 @@
+"""A worker's client of the control plane: it sends reports and snapshots off the critical path, and leaves."""
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+
+from paceline.base._torch.device import beside_captures
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, SUPERSEDES, FrameKind, Header, to_json
+from paceline.base.transport.messages import Message
+from paceline.diagnosis.probe.reporter import Reporter
+from paceline.training.control.journal import journal
+from paceline.training.control.messages import Checksums, Leave, Report, ServerTime
+from paceline.training.control.own_process import is_whole_replica
+from paceline.training.control.report_connection import ReportConnection
+from paceline.training.model.signature import Signature
+from paceline_core.errors import PacelineError, Unreachable
+from paceline_core.lifecycle.launch import Launch
+
+# The interval between clock comparisons, and the round trips in each.
+CLOCK_SECONDS = 30.0
+CLOCK_TRIES = 5
+CONNECTED_SECONDS = 1.0  # The interval between checks of the connection.
+MAX_ROWS = 5000  # Per frame.
+MAX_UNSENT = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
+ABORT_SECONDS = 2.0  # The time for a failing worker to send its last rows.
+log = logging.getLogger("paceline")
+
+
+class ControlClient:
+    """One worker's link to shard 0 or the coordinator. `compared` receives the offset of that server's clock.
+
+    The training thread only queues, except in `flush_snapshot`, `fetch_snapshot` and `leave`, which wait for the
+    server. The `control` thread sends what is queued here and in `reporter`, and keeps the connection open. If it
+    cannot send, it warns and tries again later, so that training continues.
+    """
+
+    def __init__(
+        self, launch: Launch, signature: Signature, reporter: Reporter, compared: Callable[[float], None]
+    ) -> None:
+        self._server = launch.first_server
+        self._reporter = reporter
+        self._compared = compared
+        self._journal = journal(launch)
+        # What the training thread has queued.
+        self._lock = threading.Lock()
+        self._non_finite_weights: list[str] = []
+        self._non_finite_gradients: list[tuple[int, int, str]] = []  # Group, step and parameter name.
+        self._checksums: list[Callable[[], Checksums]] = []
+        self._resumed_step = 0
+        self._states: list[tuple[Header, bytes]] = []  # Snapshots for checkpoints.
+        self._published: tuple[Header, bytes] | None = None  # The newest unsent snapshot for a replacement.
+        self._publish_lock = threading.Lock()  # Held while that is sent.
+        # The sending thread's own state.
+        self._unsent = deque[tuple[int, Report]]()  # With their numbers.
+        self._number = 0
+        self._compare_at = 0.0
+        self._last_warning = ""
+        self._fails = False
+        self._wake = threading.Event()
+        self._stop = threading.Event()
+        self._connection = ReportConnection(launch, signature, reporter.total_steps)
+        self._thread = threading.Thread(target=self._run, name="control", daemon=True)
+        self._thread.start()
+
+    def compare_weights(self, read: Callable[[], Checksums]) -> None:
+        """Queue a function that reads the weights' checksums, which may wait for the device."""
+        with self._lock:
+            self._checksums.append(read)
+
+    def weights_not_finite(self, name: str) -> None:
+        """Report a tensor of the final weights that is not finite."""
+        with self._lock:
+            self._non_finite_weights.append(name)
+
+    def gradient_not_finite(self, group: int, step: int, name: str) -> None:
+        """Report a local gradient that is not finite."""
+        with self._lock:
+            self._non_finite_gradients.append((group, step, name))
+
+    def resumed_at(self, step: int) -> None:
+        """Report the step from which this worker resumes."""
+        self._reporter.resumed()
+        with self._lock:
+            self._resumed_step = step
+        self._wake.set()
+
+    def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
+        """Queue the snapshot for a checkpoint, or the reason why there is none.
+
+        It replaces any unsent one, because a checkpoint starts only after the previous one is over.
+        """
+        flags, data = (REFUSED, state.encode()) if isinstance(state, str) else (0, state)
+        with self._lock:
+            header = replace(self._connection.header(FrameKind.SNAPSHOT), step=checkpoint, flags=flags)
+            self._states = [*(() if checkpoint else self._states), (header, data)]
+        self._wake.set()
+
+    def publish_snapshot(self, step: int, optimizers: int, state: bytes, supersedes: bool = False) -> None:
+        """Queue a snapshot for a replacement, taken after `step` updates of `optimizers` optimizers.
+
+        If `supersedes` is True, older snapshots become unusable.
+        """
+        with self._lock:
+            supersedes = supersedes or (self._published is not None and self._published[0].flags == SUPERSEDES)
+            flags = SUPERSEDES if supersedes else 0
+            header = replace(self._connection.header(FrameKind.KEPT), step=step, bucket=optimizers, flags=flags)
+            self._published = header, state if len(state) <= SNAPSHOT_LIMIT else b""
+        self._wake.set()
+
+    def flush_snapshot(self) -> None:
+        """Send that snapshot now, and wait for the acknowledgement."""
+        self._try(self._send_published)
+
+    def fetch_snapshot(self) -> tuple[bytes, bool]:
+        """Return the snapshot to resume from (empty if there is none), and whether it is a lost worker's.
+
+        Raises PeerLost.
+        """
+        return self._connection.exchange(self._fetch)
+
+    def abort(self) -> None:
+        """Send what is queued, within a short time, and stop, because this worker is failing."""
+        self._fails = True
+        self._stop.set()
+        self._wake.set()
+        self._thread.join(timeout=ABORT_SECONDS)
+
+    def leave(self, steps: int | None = None) -> None:
+        """Send what is queued, and report that this worker is done, after `steps` steps if those may differ."""
+        self._stop.set()
+        self._wake.set()
+        self._thread.join()  # All its waits have timeouts.
+        self._try(self._reporter.wait_for_device)
+        self._send_everything()
+        self._try(lambda: self._send_numbered(FrameKind.LEAVE, self._number + 1, Leave(is_whole_replica(), steps)))
+        self._connection.close()
+
+    def _run(self) -> None:
+        due = time.monotonic() + self._reporter.period
+        while not self._stop.is_set():
+            self._wake.wait(min(CONNECTED_SECONDS, max(0.0, due - time.monotonic())))
+            self._wake.clear()
+            if self._stop.is_set():
+                break
+            if time.monotonic() < due and not self._is_urgent():
+                self._try(self._send_published, self._connection.stay_open)
+            else:
+                self._try(self._flush)
+                self._try(self._send_states, self._send_published, self._compare_clocks, self._connection.stay_open)
+                due = time.monotonic() + self._reporter.period
+        if self._fails:
+            self._send_everything()
+
+    def _is_urgent(self) -> bool:
+        with self._lock:
+            return bool(self._states or self._resumed_step)
+
+    def _try(self, *actions: Callable[[], None]) -> None:
+        """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
+        try:
+            with beside_captures():  # Reports read the device's events.
+                for each in actions:
+                    each()
+        except Exception as error:
+            if str(error) != self._last_warning:
+                self._last_warning = str(error)
+                log.warning("some steps could not be reported to %s: %r", self._server, error)
+
+    def _send_everything(self) -> None:
+        self._try(lambda: self._flush(everything=True))
+        self._try(self._send_states)
+
+    def _flush(self, everything: bool = False) -> None:
+        """Send the reporter's steps and values, and what else is queued for the next report."""
+        with self._lock:
+            readers = self._checksums
+            self._checksums = []
+            weights = tuple(self._non_finite_weights)
+            self._non_finite_weights = []
+            gradients = tuple(self._non_finite_gradients)
+            self._non_finite_gradients = []
+            resumed_step = self._resumed_step
+            self._resumed_step = 0
+        steps, values = self._reporter.take(everything)
+        if resumed_step:
+            self._add_report(Report([], {}, resumed_step))
+        if steps or values or readers or weights or gradients or everything:
+            worker, samples = self._reporter.take_details(everything)
+            while len(steps) > MAX_ROWS:
+                self._add_report(Report(steps[:MAX_ROWS], {}, worker=worker))
+                steps = steps[MAX_ROWS:]
+            checksums = tuple(read() for read in readers)
+            self._journal.reported(values)
+            for each in checksums:
+                self._journal.weights(each)
+            total = self._reporter.corrected_total
+            self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker, samples, total))
+        self._send_reports()
+
+    def _add_report(self, report: Report) -> None:
+        """Number a report, so that it counts once even if it is sent again."""
+        self._number += 1
+        self._unsent.append((self._number, report))
+
+    def _send_reports(self) -> None:
+        """Send the reports. While the server is unreachable, keep the newest ones.
+
+        A report that the server refuses is dropped, so that it does not block the others.
+        """
+        while self._unsent:
+            number, report = self._unsent.popleft()
+            try:
+                self._send_numbered(FrameKind.REPORT, number, report)
+            except Unreachable:
+                self._unsent.appendleft((number, report))
+                while len(self._unsent) > 1 and sum(1 + len(each.steps) for _, each in self._unsent) > MAX_UNSENT:
+                    self._unsent.popleft()
+                raise
+
+    def _send_states(self) -> None:
+        while states := self._states:
+            self._send(*states[0])
+            with self._lock:
+                self._states = [entry for entry in self._states if entry is not states[0]]
+
+    def _send_published(self) -> None:
+        with self._publish_lock:
+            with self._lock:
+                published = self._published
+                self._published = None
+            if published is not None:
+                self._send(*published)
+
+    def _send_numbered(self, kind: FrameKind, number: int, message: Message) -> None:
+        self._send(replace(self._connection.header(kind), step=number), to_json(message))
+
+    def _send(self, header: Header, payload: bytes) -> None:
+        """Send a frame and wait for the acknowledgement."""
+
+        def send(channel: Channel) -> None:
+            channel.send(header, (memoryview(payload),))
+            channel.control(FrameKind.READY)
+
+        self._connection.exchange(send)
+
+    def _fetch(self, channel: Channel) -> tuple[bytes, bool]:
+        channel.send(self._connection.header(FrameKind.SNAPSHOT))
+        header = channel.expect(FrameKind.SNAPSHOT, FrameKind.KEPT)
+        return bytes(channel.bytes(header)), header.kind is FrameKind.KEPT
+
+    def _compare_clocks(self) -> None:
+        """Measure the server's clock offset from the fastest of several round trips, as NTP does."""
+        if not self._connection.is_open or time.monotonic() < self._compare_at:
+            return
+        self._compare_at = time.monotonic() + CLOCK_SECONDS
+        try:
+            found = self._connection.exchange_once(lambda channel: [self._ping(channel) for _ in range(CLOCK_TRIES)])
+        except (PacelineError, EOFError):
+            return  # The next report reconnects.
+        self._compared(min(found)[1])
+
+    def _ping(self, channel: Channel) -> tuple[float, float]:
+        """Return the duration of one round trip, and the clock offset that it shows."""
+        sent = time.time()
+        channel.send_json(self._connection.header(FrameKind.CLOCK), Message())
+        server_time = channel.message(channel.expect(FrameKind.VALUE), ServerTime).time
+        answered = time.time()
+        return answered - sent, server_time - (sent + answered) / 2

@@ -1,0 +1,98 @@
+"""The request layer of the key-value store's clients."""
+
+import math
+import threading
+import time
+from typing import TypeVar
+
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.connections import WORKER
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.base.transport.messages import Hello
+from paceline.base.transport.retries import persist
+from paceline.training.control.journal import journal
+from paceline.training.control.store_requests import Answer, Request
+from paceline_core.errors import PacelineError
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.lifecycle.limits import Limit
+
+T = TypeVar("T")
+MARGIN_SECONDS = 15.0  # The server must time out first, because its error names the worker that it waited for.
+
+
+class StoreConnection:
+    """One connection to the store on shard 0 or the coordinator. It is opened on demand, and reopened if it breaks.
+
+    Threads take turns, one request at a time.
+    """
+
+    def __init__(self, launch: Launch, timeout: Limit, connect_timeout: float | None = None) -> None:
+        self._launch = launch
+        self._timeout = timeout.plus(MARGIN_SECONDS)
+        self._connect_timeout = connect_timeout
+        self._training = bytes.fromhex(launch.training_id)
+        self._lock = threading.Lock()
+        self._opened_at = math.inf
+        self._journal = journal(launch)
+        self.channel: Channel | None = None
+        self.was_opened = False
+
+    def open(self) -> None:
+        """Connect now instead of at the first request."""
+        persist(self._connected, self._launch.timeouts.retry)
+
+    def request(self, message: Request[T], number: int = 0) -> T:
+        """Send a request and return the answer. The server executes a retried request with a `number` only once."""
+        with self._lock:
+            self._journal.requested(message)
+            retry = self._launch.timeouts.retry
+            answer = persist(lambda: self._attempt(message, number), retry, since=lambda: self._opened_at)
+            self._journal.answered(message, answer)
+            return answer
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self.channel is not None:
+            self.channel.close()
+        self.channel = None
+
+    def header(self, kind: FrameKind, number: int = 0) -> Header:
+        """Return the header of a frame from this worker."""
+        return Header(kind, self._training, self._launch.ordinal, self._launch.incarnation, number)
+
+    def _attempt(self, message: Request[T], number: int) -> T:
+        try:
+            channel = self._connected()
+            channel.send_json(self.header(FrameKind.STORE, number), message)
+            while (header := channel.expect(FrameKind.VALUE, FrameKind.WAITING)).kind is FrameKind.WAITING:
+                channel.json(header)  # A keepalive, while a replacement catches up.
+            answer = channel.message(header, Answer)
+            value = answer.value
+            while answer.more:
+                answer = channel.message(channel.expect(FrameKind.VALUE), Answer)
+                value = [*value, *answer.value]
+            return message.parse_answer(value)
+        except PacelineError:
+            self.close()
+            raise
+
+    def _connected(self) -> Channel:
+        if self.channel is not None:
+            return self.channel
+        launch = self._launch
+        self._opened_at = math.inf
+        channel = endpoint.connect(
+            launch.servers[0],
+            self._training,
+            launch.first_server,
+            launch.tls,
+            self._connect_timeout or (launch.return_limit if self.was_opened else launch.start_limit),
+            self._timeout,
+            launch.spec.replaces_coordinator,
+        )
+        channel.introduce(self.header(FrameKind.HELLO), Hello(WORKER, "store"), self._journal.parts)
+        self.channel = channel
+        self.was_opened = True
+        self._opened_at = time.monotonic()
+        return channel

@@ -1,0 +1,111 @@
+"""The state of a training on shard 0 or the coordinator, and the decisions that follow from it."""
+
+import time
+
+from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
+from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline.training.checkpoint.record import CheckpointRecord
+from paceline.training.control import worker_loss
+from paceline.training.control.finiteness_record import FinitenessRecord, GradientReports
+from paceline.training.control.member import Activity
+from paceline.training.control.membership import Membership
+from paceline.training.control.shares import check_shares
+from paceline.training.control.snapshot_store import SnapshotStore
+from paceline.training.control.worker_loss import Situation
+from paceline_core.errors import WorkerQuarantined
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.spec import OnNonFinite
+
+
+class ControlPlane:
+    """The records of one training: its workers, snapshots, checkpoints, non-finite values and statistics.
+
+    Every thread of the server uses it. Each record has its own lock, and each flag here is written in one assignment.
+    """
+
+    def __init__(self, launch: Launch, instruments: Instruments) -> None:
+        spec = launch.spec
+        timeouts = launch.timeouts
+        self.launch = launch
+        self.metrics = instruments
+        self._knobs = knobs = spec.knobs
+        grace = timeouts.short_worker_grace if knobs.continues_immediately and not spec.ring else timeouts.worker_grace
+        self.membership = Membership(launch.world_size, launch.start_limit, launch.replaced, grace, spec.ring)
+        self.snapshots = SnapshotStore() if launch.replaced else None
+        self.checkpoints = CheckpointRecord(instruments)
+        self.finiteness = FinitenessRecord(fails=spec.gradients.on_non_finite is OnNonFinite.FAIL)
+        self.history = StepHistory(launch.world_size)
+        self.statistics = TrainingStatistics(launch, instruments, self.membership, self.history)
+        self.started = time.monotonic()
+        self.finished = False
+        self.absent = set[int]()  # The workers that were lost or disconnected at the last poll.
+        self.servers_end = False  # A server is terminating, so the whole training will restart.
+        self.has_gathered = False  # Workers have made a collective call.
+        self._can_replay_calls = True  # A replacement could replay those calls.
+        self.native: bool | None = None  # The script uses torch.distributed itself; None until a ring's workers meet.
+        self.gpu_unused: int | None = None  # A worker that trains on the CPU, although it was given a GPU.
+
+    def situation(self) -> Situation:
+        """Return the facts on which the response to a loss depends."""
+        return Situation(
+            self._knobs,
+            is_supervised=self.launch.replaced,
+            follows_recording=self.launch.replay is not None,
+            version=self.statistics.version,
+            updated=self.statistics.updated,
+            has_gathered=self.has_gathered,
+            can_replay_calls=self._can_replay_calls,
+            servers_end=self.servers_end,
+        )
+
+    def can_resume(self, worker: int) -> bool:
+        """Return True if a replacement could get to where this worker is."""
+        return worker_loss.can_resume(self.membership.members[worker], self.situation())
+
+    def poll_absence(self) -> None:
+        """Record which workers are absent. This stops when the training fails, so the final status shows the cause."""
+        _, self.absent = self.membership.presence(0.0)
+        self.statistics.absent(self.absent)
+
+    def workers_meet(self, native: bool) -> None:
+        """Record that a ring's workers are meeting. `native` means that the script uses torch.distributed itself."""
+        self.native = native
+
+    def record_unused_gpu(self, worker: int) -> None:
+        """Record that a worker trains on the CPU, although it was given a GPU."""
+        self.gpu_unused = worker
+
+    def gathered(self, is_cached: bool) -> None:
+        """Record a completed collective call. `is_cached` means that a replacement can replay all calls so far."""
+        self._can_replay_calls = is_cached
+        self.has_gathered = True
+        self.statistics.gathered()
+
+    def announce_servers_end(self) -> None:
+        """Record that a server is terminating, so that no worker is replaced alone any more."""
+        self.servers_end = True
+
+    def judge_gradients(self, group: int, reports: GradientReports) -> dict[int, WorkerQuarantined]:
+        """Record the gradients of one decision, and return the workers to quarantine."""
+        members = self.membership.members
+        return self.finiteness.record_gradients(
+            group, reports, lambda worker: worker_loss.can_quarantine(members[worker], self.situation())
+        )
+
+    def check_finite(self) -> None:
+        """Raise NotFinite if a non-finite loss, gradient or weight must fail the training under the spec."""
+        members = self.membership.members
+        self.finiteness.check(worker for worker, member in members.items() if member.activity is Activity.TRAINING)
+
+    def record_share(self, worker: int, steps: int, was_replaced: bool) -> None:
+        """Record a finished worker's steps. After the last worker, raises UsageError if one did not do its share."""
+        shares = self.membership.record_share(worker, steps, was_replaced)
+        if shares is not None and not self.servers_end:
+            check_shares(shares, self._knobs)
+
+    def end(self) -> None:
+        """Mark the training as over."""
+        if not self.finished:
+            self.statistics.end()
+            self.finished = True

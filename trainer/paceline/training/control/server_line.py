@@ -1,0 +1,78 @@
+"""A worker's connection for unsolicited messages from shard 0 or the coordinator."""
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.connections import WORKER
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.base.transport.messages import Hello, Message
+from paceline.base.transport.retries import persist
+from paceline_core.errors import PacelineError
+from paceline_core.lifecycle.launch import Launch
+
+M = TypeVar("M", bound=Message)
+log = logging.getLogger("paceline")
+
+
+class ServerLine(Generic[M]):
+    """The connection, which reconnects when it breaks, and a thread that passes each message to `handle`.
+
+    Every message is of type `kind`. `handle` runs on that thread, and returns the answer, or None if there is none.
+    """
+
+    def __init__(self, launch: Launch, name: str, kind: type[M], handle: Callable[[M], Message | None]) -> None:
+        self._launch = launch
+        self._kind = kind
+        self._handle = handle
+        self._closed = False
+        self._channel = persist(self._connect, self._launch.timeouts.retry)
+        threading.Thread(target=self._listen, name=name, daemon=True).start()
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._closed = True
+        self._channel.close()
+
+    def _connect(self) -> Channel:
+        launch = self._launch
+        limit = self._launch.start_limit
+        training = bytes.fromhex(launch.training_id)
+        channel = endpoint.connect(
+            launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.replaces_coordinator
+        )
+        channel.introduce(self._header(FrameKind.HELLO), Hello(WORKER, "inquiry"))
+        return channel
+
+    def _listen(self) -> None:
+        while not self._closed:
+            try:
+                question = self._channel.header(idle=True)
+                answer = self._handle(self._channel.message(question, self._kind))
+                if answer is not None:
+                    self._channel.send_json(self._header(FrameKind.WAITING), answer)
+            except (PacelineError, EOFError):
+                if not self._reconnect():
+                    return  # The connections that need the server will notice that it is gone.
+            except Exception as error:
+                log.warning("this worker has stopped listening to %s: %r", self._launch.first_server, error)
+                return
+
+    def _reconnect(self) -> bool:
+        self._channel.close()
+        if self._closed:
+            return False
+        try:
+            self._channel = persist(self._connect, self._launch.timeouts.retry)
+        except PacelineError:
+            return False
+        if self._closed:  # It was closed while connecting.
+            self._channel.close()
+        return True
+
+    def _header(self, kind: FrameKind) -> Header:
+        training = bytes.fromhex(self._launch.training_id)
+        return Header(kind, training, self._launch.ordinal, self._launch.incarnation)

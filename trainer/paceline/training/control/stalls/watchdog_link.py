@@ -1,0 +1,103 @@
+"""The watchdog's connection to shard 0 or the coordinator, which is open only while its worker is idle."""
+
+import os
+import select
+import signal
+import time
+from contextlib import suppress
+
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.connections import WORKER
+from paceline.base.transport.frames import FrameKind, Header, to_json
+from paceline.base.transport.messages import Hello
+from paceline.diagnosis._torch.thread_stacks import Frame
+from paceline.diagnosis.probe import failure
+from paceline.diagnosis.stalls import own_stacks
+from paceline.diagnosis.stalls.idle_report import IdleAnswer, IdleReport
+from paceline_core.errors import PacelineError, WorkerHung
+from paceline_core.lifecycle.launch import Launch
+
+ANSWER_SECONDS = 10.0
+DUMP_SECONDS = 0.3  # A dump is complete after this long without output.
+READ_BYTES = 1 << 20
+
+
+class WatchdogLink:
+    """The sender of one worker's reports, at most one per `period`. It kills the worker if the answer says so."""
+
+    def __init__(self, worker: int, target: int, dump_signal: int, dumps: int, period: float) -> None:
+        launch = Launch.from_environment(os.environ)
+        assert launch is not None, "the worker passes its launch settings"
+        self._launch = launch
+        self._worker = worker
+        self._target = target
+        self._dump_signal = dump_signal
+        self._dumps = dumps
+        self._period = period
+        self._channel: Channel | None = None
+        self._due = 0.0
+        self._dumped: dict[int, list[Frame]] = {}  # The stacks since the worker froze.
+
+    def report(self, report: bytes) -> None:
+        """Send the worker's own report. An empty one means that it is making progress."""
+        self._dumped = {}
+        if report:
+            self._send(report)
+        else:
+            self._close()
+
+    def report_frozen(self, idle: float, silence: float, thread: int, native: bool) -> None:
+        """Report for a worker that had been idle for `idle` seconds when it fell silent."""
+        self._dumped = self._dumped or self._dump()
+        frames = self._dumped.get(thread, [])
+        stacks = own_stacks.select(self._dumped, thread)
+        # A process without a dump may be held by a debugger, so it does not count as standing still.
+        waiting = own_stacks.is_waiting(frames, native)
+        still = silence if frames else 0.0
+        report = IdleReport(idle + silence, still, stacks, waiting, native, frozen=True, node=self._launch.node)
+        self._send(to_json(report))
+
+    def _dump(self) -> dict[int, list[Frame]]:
+        self._read_dumps(0.0)  # Discard the answers to earlier signals.
+        with suppress(ProcessLookupError):
+            os.kill(self._target, self._dump_signal)
+        return own_stacks.parse_dump(self._read_dumps(DUMP_SECONDS).decode(errors="replace"))
+
+    def _read_dumps(self, seconds: float) -> bytes:
+        text = b""
+        while select.select([self._dumps], [], [], seconds)[0] and (data := os.read(self._dumps, READ_BYTES)):
+            text += data
+        return text
+
+    def _send(self, report: bytes) -> None:
+        if time.monotonic() < self._due:
+            return
+        self._due = time.monotonic() + self._period
+        try:
+            self._channel = self._channel or self._connect()
+            self._channel.send(self._header(FrameKind.REPORT), (memoryview(report),))
+            reason = self._channel.message(self._channel.expect(FrameKind.VALUE), IdleAnswer).exit
+        except (PacelineError, EOFError):  # The worker's own connections notice a lost server.
+            self._close()
+            return
+        if reason and os.getppid() == self._worker:
+            failure.write(WorkerHung(reason), self._launch.termination_log)
+            os.kill(self._worker, signal.SIGKILL)
+
+    def _connect(self) -> Channel:
+        launch = self._launch
+        hello = self._header(FrameKind.HELLO)
+        channel = endpoint.connect(
+            launch.servers[0], hello.training, launch.first_server, launch.tls, 0.0, ANSWER_SECONDS
+        )
+        channel.introduce(hello, Hello(WORKER, "idle"))
+        return channel
+
+    def _close(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = None
+
+    def _header(self, kind: FrameKind) -> Header:
+        return Header(kind, bytes.fromhex(self._launch.training_id), self._launch.ordinal, self._launch.incarnation)

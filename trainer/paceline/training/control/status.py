@@ -1,0 +1,100 @@
+"""The control plane's public documents: /status, the final summary, and what a failed server leaves behind."""
+
+import statistics
+import time
+from typing import Any
+
+from paceline.training.control import worker_loss
+from paceline.training.control.member import Activity, Member
+from paceline.training.control.plane import ControlPlane
+from paceline.training.control.worker_loss import Situation
+from paceline_core.diagnosis.findings import Finding, names
+from paceline_core.failures.states import Explanation
+from paceline_core.reporting.number_ranges import ranges
+from paceline_core.status import BriefFinding, LostWorker, StallStatus, Status, Summary, WorkerStatus
+
+REPORTED = 20  # The most reported values in a summary.
+FINDINGS = 2  # The most findings in a summary.
+DONE_LENGTH = 500  # The most characters in a summary's list of finished workers.
+
+
+def current(plane: ControlPlane, stall: StallStatus | None = None, explanation: Explanation | None = None) -> Status:
+    """Return the body of /status."""
+    finished = plane.finished
+    status = plane.statistics.status(is_running=not finished)
+    situation = plane.situation()
+    away = plane.absent
+    for entry in status.workers:
+        _fill_worker(entry, plane.membership.members[entry.worker], situation, entry.worker in away)
+    status.missing = tuple(entry.worker for entry in status.workers if entry.state == Activity.WAITING)
+    status.level = str(plane.metrics.level)
+    status.updates_a_second = plane.history.updates_a_second
+    status.finished = finished
+    status.servers_end = situation.servers_end
+    status.native = plane.native
+    status.gpu_unused = plane.gpu_unused
+    status.uptime_seconds = time.monotonic() - plane.started
+    status.stall = stall
+    status.explanation = explanation
+    if plane.launch.spec.checkpoint is not None and not plane.native:
+        status.checkpoint = plane.checkpoints.status(status.version)
+    plane.finiteness.fill(status)
+    return status
+
+
+def code(plane: ControlPlane) -> dict[str, Any]:
+    """Return the body of /code, which is too large to be a part of /status."""
+    return {"views": plane.statistics.diagnosis.code_profile()}
+
+
+def summary(plane: ControlPlane) -> dict[str, Any]:
+    """Return a short final summary. Kubernetes keeps 4096 bytes of a termination message."""
+    status = current(plane)
+    workers = status.workers
+    losses = [worker.loss for worker in workers if worker.loss is not None]
+    done = ranges(worker.worker for worker in workers if worker.done)
+    body = Summary(
+        step=max(worker.step for worker in workers),
+        version=status.version,
+        skipped_updates=status.skipped_updates,
+        loss=statistics.fmean(losses) if losses else None,
+        reported=dict([item for worker in workers for item in worker.reported.items()][:REPORTED]),
+        findings=tuple(_brief(finding) for finding in status.overall_findings[:FINDINGS]),
+        verdict=status.overall_verdict,
+        goodput=status.goodput,
+        checkpoint=status.checkpoint,
+        loss_not_finite=status.loss_not_finite,
+        weights_not_finite=status.weights_not_finite,
+        gpu_unused=status.gpu_unused,
+        done=done if len(done) <= DONE_LENGTH else "",
+    ).to_json()
+    body["done"] = body.pop("done")  # It may be long, and the kubelet cuts the end of the message.
+    return body
+
+
+def _brief(finding: Finding) -> BriefFinding:
+    fields: dict[str, Any] = vars(finding) | {"workers": names(finding.workers) if finding.workers else ""}
+    return BriefFinding(**fields)
+
+
+def at_failure(plane: ControlPlane) -> dict[str, Any]:
+    """Return the checkpoint status that a failed server adds to its error, if it has made any update."""
+    version = plane.statistics.version
+    if plane.launch.spec.checkpoint and version:
+        return {"checkpoint": plane.checkpoints.status(version).to_json()}
+    return {}
+
+
+def _fill_worker(entry: WorkerStatus, member: Member, situation: Situation, is_away: bool) -> None:
+    """Set the fields of a worker's entry that come from its record."""
+    activity = member.activity
+    snapshot = member.snapshot
+    if activity is Activity.LOST and member.lost is not None:
+        incarnation, since = member.lost
+        entry.lost = LostWorker(incarnation, round(time.monotonic() - since, 3))
+    entry.state = str(activity)
+    entry.away = is_away and activity is Activity.TRAINING
+    entry.done = (member.is_done and activity is Activity.FINISHED) or member.is_dispensable
+    entry.total_steps = member.total_steps
+    if worker_loss.can_resume(member, situation):
+        entry.kept_step = snapshot.step if snapshot else 0

@@ -1,0 +1,25 @@
+"""The settings of a training that affect how its data is read."""
+
+from dataclasses import dataclass
+from typing import Self
+
+from paceline_core.lifecycle.launch import Launch
+
+
+@dataclass(frozen=True)
+class DataPolicy:
+    """What a training needs from its loaders."""
+
+    saves_checkpoints: bool = False
+    pads_streams: bool = False  # Every step needs all workers, so one with a shorter stream repeats batches.
+    splits_by_shards: bool = True  # False if streams of unequal lengths are neither padded nor tolerated.
+
+    @classmethod
+    def of(cls, launch: Launch) -> Self:
+        """Return the policy of a worker's training."""
+        knobs = launch.spec.knobs
+        return cls(
+            saves_checkpoints=launch.spec.checkpoint is not None,
+            pads_streams=knobs.waits_for_all and launch.world_size > 1,
+            splits_by_shards=knobs.learner == 1,
+        )

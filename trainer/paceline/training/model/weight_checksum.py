@@ -1,0 +1,88 @@
+"""Checksums of the weights, which show whether all workers hold the same model, and whether a tensor has changed."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import TypeVar
+
+import numpy
+import torch
+from numpy.typing import NDArray
+
+from paceline.base._torch.device import beside_captures
+from paceline.base._torch.sharding import local
+from paceline.training.model import tensor_files
+from paceline.training.model.tensor_bytes import storable
+
+STEPS = 500  # Between checksums. One costs about a tenth of a step.
+STEPS_AFTER_REBUILD = 20  # A replacement has lost the script's variables, and may change its weights differently.
+FIRST = (1, 10, 100)  # Early checks, because most divergence starts at the beginning.
+WORDS = 1 << 20  # Per sum of a fingerprint.
+Key = TypeVar("Key")
+
+
+def due(step: int, last: int | None, was_rebuilt: bool = False) -> bool:
+    """Return True if the weights are compared after this step. `last` is the final step, if it is known."""
+    return step % (STEPS_AFTER_REBUILD if was_rebuilt else STEPS) == 0 or step in FIRST or step == last
+
+
+def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return one int64 checksum per parameter, or per local shard, without waiting for a GPU."""
+    device = parameters[0].device
+    return torch.stack([_bits(local(p)).to(device) for p in parameters])
+
+
+def fingerprints(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, list[int]]:
+    """Sum each tensor's 32-bit words with random 64-bit weights, on its device. This waits for the device.
+
+    This is a universal hash: the chance that a change keeps a sum is about 2^-32 at most. A plain sum would miss a
+    permutation, and SHA-256 would need the weights on the host.
+    """
+    by_device: dict[torch.device, dict[Key, torch.Tensor]] = {}
+    for key, tensor in tensors.items():
+        by_device.setdefault(tensor.device, {})[key] = storable(tensor.detach())
+    result: dict[Key, list[int]] = {}
+    for device, own in by_device.items():
+        weights = torch.from_numpy(_weights(max(each.nbytes for each in own.values()))).to(device)
+        wide = torch.empty_like(weights)
+        sums = {
+            key: [wide[: len(chunk)].copy_(chunk).mul_(weights[: len(chunk)]).sum() for chunk in _words(each)]
+            for key, each in own.items()
+        }
+        values = iter(torch.stack([each for chunks in sums.values() for each in chunks]).tolist())
+        result |= {key: list(islice(values, len(chunks))) for key, chunks in sums.items()}
+    return result
+
+
+def fingerprinted_pieces(tensor: torch.Tensor, fingerprint: list[int]) -> Iterator[memoryview]:
+    """Yield a tensor's bytes as small copies on the host, and append the sums of those copies to `fingerprint`."""
+    weights = _weights(tensor.nbytes)
+    with beside_captures():
+        chunks = _words(storable(tensor))
+    for chunk in chunks:
+        with beside_captures():
+            words = numpy.from_dlpack(chunk.cpu()).copy()
+        fingerprint.append(int(numpy.einsum("i,i", words, weights[: len(words)])))
+        if len(words):
+            yield words.view(numpy.uint8).data
+
+
+def _weights(nbytes: int) -> NDArray[numpy.int64]:
+    return numpy.random.PCG64(0).random_raw(min(WORDS, nbytes)).view(numpy.int64)
+
+
+def _words(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    data = tensor_files.raw(tensor)
+    has_words = len(data) > 0 and len(data) % 4 == 0
+    if has_words and (data.storage_offset() % 4 or data.data_ptr() % 4):
+        data = data.clone()
+    chunks: Sequence[torch.Tensor] = (data.view(torch.int32) if has_words else data).split(WORDS)
+    return chunks
+
+
+def _bits(tensor: torch.Tensor) -> torch.Tensor:
+    """Sum the tensor's bytes as int64, modulo 2^64, which is seven times as fast as with narrower integers."""
+    flat = tensor.contiguous().view(-1).view(torch.uint8)
+    whole = len(flat) // 8 * 8
+    if flat.storage_offset() % 8:
+        flat = flat.clone()
+    return flat[:whole].view(torch.int64).sum() + flat[whole:].sum()

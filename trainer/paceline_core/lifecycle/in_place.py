@@ -1,0 +1,88 @@
+"""The contract between the operator and a pod's entrypoint, by which a pod's processes restart while the pod stays.
+
+Orders arrive in a file, which only somebody who may edit the pod can change. Reports go the other way, as lines of
+JSON over a *link*: a TCP connection that the operator opens, and on which it first sends the pod's ID. A link carries
+no orders. Either side may be the newer one, so both ignore fields that they do not know.
+
+An order is a pod annotation, which needs no key and survives the operator. Reports bypass the API server, or every pod
+would need a service account token. A container restart by the kubelet would need neither, but it backs off for up to
+five minutes, and an older trainer would restart into the attempt that has failed.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from paceline_core.lifecycle.launch import PREFIX
+from paceline_core.resource import LONGEST_SECONDS
+
+FOLDER = PREFIX + "ORDERS"  # The variable that names the folder with the two files below.
+ORDER_FILE = "order"
+ID_FILE = "id"
+ADDRESS = PREFIX + "LINK"  # The variable with the address at which the entrypoint accepts links.
+SHARED_MEMORY = PREFIX + "SHARED_MEMORY"  # The variable that names a folder of shared memory that no other pod uses.
+RELEASE = b"release\n"  # From the operator: the training has finished, so no restart will follow.
+DETAILS_LENGTH = 1000
+# The variables that differ between attempts.
+VARIABLES = tuple(PREFIX + name for name in ("TRAINING_ID", "INCARNATION", "SPEC", "RESUME", "REHEARSES", "IN_PLACE"))
+
+
+class Message(BaseModel):
+    """An order, a report or a part of one."""
+
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+
+    def to_text(self) -> str:
+        """Return the message as one line of JSON."""
+        return self.model_dump_json(exclude_defaults=True)
+
+    @classmethod
+    def parse(cls, text: str | bytes) -> Self | None:
+        """Return the message in this text, or None if it is invalid."""
+        try:
+            return cls.model_validate_json(text)
+        except ValidationError:
+            return None
+
+
+class Action(StrEnum):
+    """The action that an order requests from the entrypoint."""
+
+    START = "start"
+    STOP = "stop"
+
+
+class Order(Message):
+    """The operator's latest order to one pod. A new pod has the order to start the attempt that it was created for."""
+
+    action: Action
+    attempt: int
+    time: float | None = None  # When it was given, on the operator's clock. None in a new pod.
+    grace: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)  # To stop: the seconds from SIGTERM to SIGKILL.
+    variables: Mapping[str, str] | None = None  # To start: those of VARIABLES that the attempt sets.
+
+    def applied_to(self, environment: Mapping[str, str]) -> dict[str, str]:
+        """Return the environment of the attempt that this order starts, given that of an earlier one."""
+        kept = {name: value for name, value in environment.items() if name not in VARIABLES}
+        return kept | {name: value for name, value in (self.variables or {}).items() if name.startswith(PREFIX)}
+
+
+class Exit(Message):
+    """The end of a pod's processes, none of which is left. The entrypoint would otherwise have exited like this."""
+
+    code: int = Field(ge=0, le=255)
+    message: str = Field(default="", max_length=4096)  # The termination message, or else the end of the output.
+    was_ordered: bool = False  # They were running when the order to stop arrived.
+    needs_new_pod: bool = False  # They wrote files that would make this pod start differently from the others.
+    seconds_ago: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)
+
+
+class Report(Message):
+    """The state of a pod's processes: the attempt that they belong to, and their end unless they are running."""
+
+    attempt: int
+    exit: Exit | None = None
+    results: str = ""  # A results_policy.Outcome.
+    results_details: str = Field(default="", max_length=DETAILS_LENGTH)  # A phrase that follows the pod's name.

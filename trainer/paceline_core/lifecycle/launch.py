@@ -1,0 +1,275 @@
+"""The launch contract: the settings that a process needs to join a training, and their environment variables.
+
+The local runner and the operator write them; servers and workers read them.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cached_property
+
+from paceline_core.errors import LaunchError
+from paceline_core.lifecycle import devices, limits
+from paceline_core.lifecycle.limits import START, STEP, Limit
+from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.spec import TrainingSpec
+
+PREFIX = "PACELINE_"
+SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this one.
+RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
+# Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
+NEWEST = "newest"
+
+
+class Role(StrEnum):
+    """The role of a process in its training."""
+
+    SERVER = "ps"
+    COORDINATOR = "coordinator"
+    WORKER = "worker"
+
+
+class Slowed(StrEnum):
+    """The part of a worker's step that is slowed down."""
+
+    COMPUTE = "compute"
+    DATA = "data"
+    SEND = "send"
+
+
+@dataclass(frozen=True)
+class Slowdown:
+    """An injected straggler: one part of each step is extended by `seconds`, or to `factor` times the compute time."""
+
+    seconds: float = 0.0
+    factor: float = 1.0
+    part: Slowed = Slowed.COMPUTE
+
+    @classmethod
+    def parse(cls, text: str) -> "Slowdown":
+        """Parse `30ms`, `0.5s` or `10x`, optionally with a part as in `send:30ms`. Raises ValueError otherwise."""
+        name, colon, amount = text.rpartition(":")
+        part = Slowed(name) if name in list(Slowed) else Slowed.COMPUTE
+        if name == part or not colon:
+            for suffix, unit in (("ms", 1e-3), ("s", 1.0)):
+                if amount.endswith(suffix) and _is_number(amount.removesuffix(suffix)):
+                    return cls(seconds=float(amount.removesuffix(suffix)) * unit, part=part)
+            if amount.endswith("x") and _is_number(amount[:-1]) and float(amount[:-1]) >= 1:
+                return cls(factor=float(amount[:-1]), part=part)
+        raise ValueError(
+            f"{text!r} is not a slowdown: use a delay per step (30ms, 0.5s) or a factor (10x), with the prefix data: "
+            "or send: to slow that phase instead of compute"
+        )
+
+
+def _is_number(text: str) -> bool:
+    return text.replace(".", "", 1).isdigit()
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The launch settings of one process. Addresses are `host:port`, or `fd:N` for an inherited listening socket."""
+
+    role: Role
+    ordinal: int
+    training: str
+    training_id: str  # 32 hexadecimal digits, unique to each attempt.
+    spec: TrainingSpec
+    servers: tuple[str, ...]  # One address per shard; in a ring, only the coordinator's.
+    incarnation: int = 0  # Higher for each replacement of a lost process.
+    run_id: str | None = None  # See RUN_ID. An older operator sets none.
+    replaced: bool = False  # Lost workers are replaced.
+    in_place: bool = False  # This coordinator replaces a lost one, whose workers are still running.
+    listen: str = "127.0.0.1:0"  # The address at which a server accepts workers.
+    metrics: str = "127.0.0.1:0"  # Serves /metrics and /trace, and also /status on server 0 or the coordinator.
+    tls: str | None = None  # Folder with this process's ca.pem, cert.pem and key.pem; None with transport Insecure.
+    output: str | None = None  # Folder for the weights, the arrival log and the step log.
+    report: str | None = None  # Without `output`: a folder for the status and recent steps, which the pod saves.
+    results: str | None = None  # The folder or URL to which the pod saves its results.
+    weights: str | None = None  # Without `output`: a folder for the final weights, which the pod saves.
+    termination_log: str | None = None  # File for the termination message, as in Kubernetes.
+    replay: str | None = None  # Arrival log to replay.
+    resume: str | None = None  # Checkpoint to resume from, or NEWEST.
+    slowdown: str | None = None  # For example 30ms, 10x or send:30ms.
+    started: float | None = None  # Unix time at which the training started, if that was before this process.
+    grace: float = 0.0  # Seconds from SIGTERM to SIGKILL, in which a checkpoint can be saved.
+    node: str = ""  # The node's name, if the host name does not identify it.
+    shares_gpu: bool = False  # The GPU is shared with another worker, which NCCL does not allow.
+    needs_dry_runs: bool = (
+        False  # Each epoch that a resume skips yields one dry-run batch, which does not affect training.
+    )
+    extra: Mapping[str, str] = field(default_factory=dict)  # Additional variables, passed through.
+    timeouts: Timeouts = field(default_factory=Timeouts)
+
+    @property
+    def name(self) -> str:
+        """Return the replica's name, for example worker-2."""
+        return f"{self.role}-{self.ordinal}"
+
+    @property
+    def first_server(self) -> str:
+        """Return the name of shard 0 or the coordinator."""
+        role, ordinal = replicas(self.spec)[0]
+        return f"{role}-{ordinal}"
+
+    @cached_property
+    def world_size(self) -> int:
+        """Return the number of workers."""
+        return self.spec.world_size
+
+    @property
+    def workers_per_node(self) -> int:
+        """Return the number of workers that share a file system: those of a pod, or all in a local run."""
+        is_one_machine = self.servers[0].startswith("127.0.0.1:")
+        return self.world_size if is_one_machine else self.spec.workers.processes
+
+    @property
+    def start_limit(self) -> Limit:
+        """Return the timeout for other processes to join."""
+        return Limit(self.spec.run_policy.start_timeout_seconds, START)
+
+    @property
+    def step_limit(self) -> Limit:
+        """Return the timeout for waiting on a process that has joined."""
+        return Limit(self.spec.gradients.timeout_seconds, STEP)
+
+    @property
+    def return_limit(self) -> float:
+        """Return a worker's timeout for reconnecting to shard 0 or the coordinator."""
+        return self.start_limit if self.spec.replaces_coordinator else self.timeouts.reconnect
+
+    @property
+    def end_limit(self) -> float:
+        """Return the seconds for which a terminating process may wait for a checkpoint before it exits."""
+        return limits.to_end(self.grace)
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the environment variables to start the process with."""
+        texts: dict[str, str | None] = {
+            "ROLE": str(self.role),
+            "TRAINING": self.training,
+            "TRAINING_ID": self.training_id,
+            "RUN_ID": self.run_id,
+            "SPEC": self.spec.without_templates().model_dump_json(by_alias=True, exclude_defaults=True),
+            "SERVERS": ",".join(self.servers),
+            "REPLACED": "1" if self.replaced else None,
+            "IN_PLACE": "1" if self.in_place else None,
+            "LISTEN": self.listen,
+            "METRICS": self.metrics,
+            "TLS": self.tls,
+            "OUTPUT": self.output,
+            "REPORT": self.report,
+            "RESULTS": self.results,
+            "WEIGHTS": self.weights,
+            "TERMINATION_LOG": self.termination_log,
+            "REPLAY": self.replay,
+            "RESUME": self.resume,
+            "SLOWDOWN": self.slowdown,
+            "STARTED": None if self.started is None else str(self.started),
+            "GRACE": str(self.grace) if self.grace else None,
+            "NODE": self.node or None,
+            "SERVER_GPU": "1" if self.role is Role.SERVER and self.spec.server.has_devices else None,
+            "SHARES_GPU": "1" if self.shares_gpu else None,
+            "REHEARSES": "1" if self.needs_dry_runs else None,
+        }
+        own = {PREFIX + k: v for k, v in texts.items() if v is not None} | self.timeouts.to_environment()
+        return own | self.of_replica(self.ordinal, self.incarnation) | self._rendezvous() | dict(self.extra)
+
+    def of_replica(self, ordinal: int, incarnation: int) -> dict[str, str]:
+        """Return the variables that differ between the replicas of one role."""
+        own = {PREFIX + "ORDINAL": str(ordinal), PREFIX + "INCARNATION": str(incarnation)}
+        ranks = ("RANK", "GROUP_RANK")  # GROUP_RANK is the node rank, which Lightning reads.
+        return own | (dict.fromkeys(ranks, str(ordinal)) if self.role is Role.WORKER and self.spec.ring else {})
+
+    def _rendezvous(self) -> dict[str, str]:
+        """Return torchrun's variables, for a script that calls torch.distributed.init_process_group itself."""
+        if self.role is not Role.WORKER or not self.spec.ring:
+            return {}
+        host, _, port = self.servers[0].rpartition(":")
+        return {
+            "WORLD_SIZE": str(self.world_size),
+            "LOCAL_RANK": "0",
+            "LOCAL_WORLD_SIZE": "1",
+            "MASTER_ADDR": host,
+            "MASTER_PORT": port,
+        }
+
+    @classmethod
+    def from_environment(cls, environment: Mapping[str, str]) -> "Launch | None":
+        """Parse the launch settings, or return None if the environment names no training. Raises LaunchError."""
+        if PREFIX + "ROLE" not in environment:
+            return None
+        try:
+            get = {k.removeprefix(PREFIX): v for k, v in environment.items() if k.startswith(PREFIX)}.get
+            launch = cls(
+                role=Role(environment[PREFIX + "ROLE"]),
+                ordinal=int(environment[PREFIX + "ORDINAL"]),
+                training=environment[PREFIX + "TRAINING"],
+                training_id=environment[PREFIX + "TRAINING_ID"],
+                spec=TrainingSpec.model_validate(json.loads(environment[PREFIX + "SPEC"])),
+                servers=tuple(environment[PREFIX + "SERVERS"].split(",")),
+                incarnation=int(get("INCARNATION", "0")),
+                run_id=environment.get(RUN_ID),
+                replaced=get("REPLACED") == "1",
+                in_place=get("IN_PLACE") == "1",
+                listen=get("LISTEN", "127.0.0.1:0"),
+                metrics=get("METRICS", "127.0.0.1:0"),
+                tls=get("TLS"),
+                output=get("OUTPUT"),
+                report=get("REPORT"),
+                results=get("RESULTS"),
+                weights=get("WEIGHTS"),
+                termination_log=get("TERMINATION_LOG"),
+                replay=get("REPLAY"),
+                resume=get("RESUME"),
+                slowdown=get("SLOWDOWN"),
+                started=float(environment[PREFIX + "STARTED"]) if PREFIX + "STARTED" in environment else None,
+                grace=float(get("GRACE", "0")),
+                node=get("NODE") or "",
+                shares_gpu=get("SHARES_GPU") == "1",
+                needs_dry_runs=get("REHEARSES") == "1",
+                timeouts=Timeouts.from_environment(environment),
+            )
+            if len(bytes.fromhex(launch.training_id)) != 16:
+                raise ValueError(f"{PREFIX}TRAINING_ID must be 32 hexadecimal digits")
+        except KeyError as error:
+            raise LaunchError(
+                f"{PREFIX}ROLE is set but {error.args[0]} is not: start the script with Paceline"
+            ) from None
+        except ValueError as error:
+            raise LaunchError(f"the {PREFIX}* variables are invalid: {error}") from error
+        return launch
+
+
+def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:
+    """Return the variables that each process of a replica adds to the pod's: its rank, GPU and metrics port.
+
+    A worker pod's ordinal counts pods, and each of its processes is a worker with its own ordinal. A process with a GPU
+    looks like the only one on its node (see `devices`). Raises ValueError.
+    """
+    count = int(environment.get(PREFIX + "PROCESSES", "1"))
+    has_gpus = PREFIX + "GPUS" in environment
+    if count == 1:
+        return [{"LOCAL_RANK": environment.get("LOCAL_RANK", "0")} if has_gpus else {}]
+    first = int(environment[PREFIX + "ORDINAL"]) * count
+    host, _, port = environment[PREFIX + "METRICS"].rpartition(":")
+    spec = environment.get(PREFIX + "SPEC")
+    workers = TrainingSpec.model_validate_json(spec).workers if spec and has_gpus else None
+    gpus = devices.of_processes(environment, count)
+    environments = []
+    for index in range(count):
+        rank = str(first + index)
+        own = {PREFIX + "ORDINAL": rank, PREFIX + "METRICS": f"{host}:{int(port) + index}", "LOCAL_RANK": str(index)}
+        in_ring = {"RANK": rank, "LOCAL_WORLD_SIZE": str(count)}
+        if has_gpus:
+            own |= {"LOCAL_RANK": "0", devices.POD_DEVICES: ",".join(gpus)} | devices.visibility(workers, gpus[index])
+            in_ring |= {"LOCAL_WORLD_SIZE": "1", "GROUP_RANK": rank}
+        environments.append(own | in_ring if "RANK" in environment else own)
+    return environments
+
+
+def replicas(spec: TrainingSpec) -> tuple[tuple[Role, int], ...]:
+    """Return (role, ordinal) for every process of a training, servers first."""
+    first = [(Role.COORDINATOR, 0)] if spec.ring else [(Role.SERVER, i) for i in range(spec.server.replicas)]
+    return tuple(first + [(Role.WORKER, i) for i in range(spec.world_size)])
