@@ -4,6 +4,7 @@ The DDP and FSDP2 scripts of the diagnosis benchmark run under two torchrun agen
 which needs root. The simulated ranks make one step a second, and write as often as in a job's first minute.
 """
 
+import dataclasses
 import json
 import subprocess
 import sys
@@ -13,8 +14,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
-
-import msgspec
 
 from benchmarks import diagnosis, networks
 from benchmarks.runs import environment
@@ -91,5 +90,5 @@ def _step(rank: int, step: int) -> Record:
     part, activity, _, _, seconds = made.samples.lines[0]
     lines = [(part, activity, ("model.py", line, "forward"), "", seconds / LINES) for line in range(LINES)]
     stacks = [((*"abcdefghij", str(line)), 1 / LINES) for line in range(LINES)]
-    samples = msgspec.structs.replace(made.samples, lines=lines + made.samples.lines[1:], stacks=stacks)
-    return msgspec.structs.replace(made, samples=samples)
+    samples = dataclasses.replace(made.samples, lines=lines + made.samples.lines[1:], stacks=stacks)
+    return dataclasses.replace(made, samples=samples)

@@ -18,15 +18,15 @@ from typing import NamedTuple
 from pyarrow import parquet
 
 from paceline_core.diagnosis.analysis import Analysis
-from paceline_core.diagnosis.findings import Cause, Finding, names
+from paceline_core.diagnosis.findings import Finding, FindingCause, names
 from paceline_core.diagnosis.measurements import Work, WorkerFacts
 
 SOURCES = {"ByteDance-Seed/StragglerAnalysis": "8efcd7f"}
 # The published causes. Workers are numbered among the recorded ranks.
 CULPRITS = {
-    "AR": (Cause.COMPUTE, range(1)),
-    "ST": (Cause.UNEVEN_STAGES, range(6, 8)),
-    "SE": (Cause.UNEVEN_STAGES, range(32, 64)),
+    "AR": (FindingCause.COMPUTE, range(1)),
+    "ST": (FindingCause.UNEVEN_STAGES, range(6, 8)),
+    "SE": (FindingCause.UNEVEN_STAGES, range(32, 64)),
 }
 GAP = "gap"
 AFTER_GAP = "layernorm-grads-all-reduce"

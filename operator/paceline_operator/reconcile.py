@@ -187,7 +187,7 @@ class Reconciler:
             last_seen = [p for p in observe.pods([reporting], subject.uid) if p.attempt == state.attempt]
             observed = replace(observed, last_seen=last_seen)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
-        first = _first_server(servers) if state.result is None else None
+        first = _control_server(servers) if state.result is None else None
         world_size = observed.as_started.spec.world_size
         polled = self._poller.follow(key, first, world_size)
         progress = training_answer.final_progress(servers, world_size) or polled
@@ -243,8 +243,8 @@ def _is_ours(training: Object) -> bool:
     return bool((training["spec"].get("runPolicy") or {}).get("managedBy", MANAGER) == MANAGER)
 
 
-def _first_server(servers: Sequence[Pod]) -> Pod | None:
-    """Return shard 0 or the coordinator, if it is running."""
+def _control_server(servers: Sequence[Pod]) -> Pod | None:
+    """Return the control server, if it is running."""
     return next((p for p in servers if p.ordinal == 0 and p.phase == "Running" and p.terminating is None), None)
 
 

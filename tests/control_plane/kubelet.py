@@ -67,7 +67,7 @@ class Kubelet:
             await self.pages.end()
 
     async def end(self, pod: Object, code: int = 0, message: str = "") -> None:
-        """The main container of a pod ends; of server 0 and the coordinator in order: with a summary."""
+        """The main container of a pod ends; of the control server in order: with a summary."""
         ended = {
             "exitCode": code,
             "message": message if code else summary(pod),

@@ -35,7 +35,7 @@ def _launch(variables: tuple[tuple[str, str], ...]) -> Launch:
 
 
 def tells(pod: Object) -> bool:
-    """Return True for server 0 or the coordinator."""
+    """Return True for the control server."""
     return bool(pod["metadata"]["name"].endswith((f"-{Role.SERVER}-0", f"-{Role.COORDINATOR}-0")))
 
 
@@ -74,7 +74,7 @@ def status(server: Object, pods: Mapping[tuple[str, str], Object]) -> Object:
 
 
 class StatusPages:
-    """A page for each server 0 and coordinator that runs, at its address."""
+    """A page for each the control server that runs, at its address."""
 
     def __init__(self) -> None:
         self.odd: dict[str, bytes] = {}  # what those of some trainings say instead, by the trainings' names

@@ -7,17 +7,17 @@ import pytest
 from paceline_core.diagnosis.memory import Growth, MemoryStatus
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Collective, End, Idle, Traffic
+from paceline_core.failures.states import Collective, Idle, ProcessEnd, Traffic
 
 BACKWARD = Idle(300, True, "train.py:35", "backward")
 BARRIER = Idle(300, True, "train.py:41", "barrier")
 BUSY = Idle(300, False, "train.py:8")
 ITEM = Idle(300, None, "train.py:37")  # On a device, reading a tensor may wait for a collective.
 SILENT = Idle(300, is_silent=True)
-RAISED = End(1, "KeyError", "train.py:12")
-LOST = End(1, "RuntimeError", "train.py:35", "backward", is_victim=True)
-STOPPED = End(-15, is_stopped=True)
-ABORTED = End(-6)
+RAISED = ProcessEnd(1, "KeyError", "train.py:12")
+LOST = ProcessEnd(1, "RuntimeError", "train.py:35", "backward", is_victim=True)
+STOPPED = ProcessEnd(-15, is_stopped=True)
+ABORTED = ProcessEnd(-6)
 
 
 def called(state, operation="all_reduce of 8", number=9, unfinished=("0",)):
@@ -27,7 +27,9 @@ def called(state, operation="all_reduce of 8", number=9, unfinished=("0",)):
 def job(*states):
     """Return two workers for each node. A state is an Idle, an End, both, or None."""
     parts = [{type(part): part for part in (each if isinstance(each, tuple) else [each])} for each in states]
-    return [Process(rank, f"node-{rank // 2}", 59, own.get(Idle), own.get(End)) for rank, own in enumerate(parts)]
+    return [
+        Process(rank, f"node-{rank // 2}", 59, own.get(Idle), own.get(ProcessEnd)) for rank, own in enumerate(parts)
+    ]
 
 
 BEHIND = called(ITEM, number=8, unfinished=())
@@ -36,11 +38,11 @@ CASES = {
     "one raises": ([LOST, LOST, STOPPED, RAISED], "exception", [3]),
     "all raise": ([RAISED] * 3, "exception", [0, 1, 2]),
     "one raises while NCCL waits": ([(ITEM, ABORTED), RAISED], "exception", [1]),
-    "a segmentation fault": ([LOST, End(-11), STOPPED], "signal", [1]),
+    "a segmentation fault": ([LOST, ProcessEnd(-11), STOPPED], "signal", [1]),
     "an abort of its own": ([BACKWARD, ABORTED, STOPPED], "signal", [1]),
-    "an exit code": ([LOST, End(3)], "exit", [1]),
-    "one vanishes": ([LOST, End(), LOST], "signal", [1]),
-    "the launcher may have stopped either": ([LOST, End(), End()], "unknown", []),
+    "an exit code": ([LOST, ProcessEnd(3)], "exit", [1]),
+    "one vanishes": ([LOST, ProcessEnd(), LOST], "signal", [1]),
+    "the launcher may have stopped either": ([LOST, ProcessEnd(), ProcessEnd()], "unknown", []),
     "the network fails": ([LOST, replace(LOST, line="train.py:36"), LOST], "unknown", []),
     "the watchdog aborts a victim": ([(called(ITEM), ABORTED), (BEHIND, STOPPED)], "hang", [1]),
     "a victim times out": ([(BACKWARD, LOST), (BUSY, STOPPED)], "hang", [1]),
@@ -56,8 +58,8 @@ CASES = {
     "different sizes": ([called(ITEM), called(ITEM), called(ITEM, "all_reduce of 9")], "mismatch", [2]),
     "a size aborts a victim": ([ABORTED, called(LOST, "all_reduce of 9"), called(LOST), called(LOST)], "mismatch", [1]),
     "hosts run ahead of one collective": ([called(ITEM), called(BACKWARD), called(ITEM)], "unknown", []),
-    "one has too few batches": ([LOST, End(0), LOST], "exit", [1]),
-    "one has too many": ([End(0), LOST, End(0)], "mismatch", [1]),
+    "one has too few batches": ([LOST, ProcessEnd(0), LOST], "exit", [1]),
+    "one has too many": ([ProcessEnd(0), LOST, ProcessEnd(0)], "mismatch", [1]),
 }
 
 
@@ -87,10 +89,10 @@ def test_earlier_stall_explains_the_failures_of_its_victims():
 @pytest.mark.parametrize(
     ("end", "memory", "cause", "asks_for_more"),
     [
-        (End(-9), MemoryStatus(growth=(Growth("process", 10**7, 1, True),)), "out_of_memory", False),
-        (End(-9), MemoryStatus(is_level=True), "signal", True),
-        (End(137, lacked="host"), None, "out_of_memory", False),
-        (End(1, "OutOfMemoryError", lacked="device"), MemoryStatus(is_device_level=True), "out_of_memory", True),
+        (ProcessEnd(-9), MemoryStatus(growth=(Growth("process", 10**7, 1, True),)), "out_of_memory", False),
+        (ProcessEnd(-9), MemoryStatus(is_level=True), "signal", True),
+        (ProcessEnd(137, lacked="host"), None, "out_of_memory", False),
+        (ProcessEnd(1, "OutOfMemoryError", lacked="device"), MemoryStatus(is_device_level=True), "out_of_memory", True),
     ],
 )
 def test_only_a_peak_gets_the_advice_to_ask_for_more_memory(end, memory, cause, asks_for_more):

@@ -4,9 +4,9 @@ import json
 import sys
 
 import pytest
+from paceline.diagnosis.probe.telemetry import FLOAT32, UNPINNED
 
 from paceline.diagnosis.observe.rank_logs import DECODER
-from paceline.diagnosis.probe.telemetry import FLOAT32, UNPINNED
 from tests.cuda.jobs import OBSERVE, assert_same_weights, free_port, python, start, torchrun
 from tests.cuda.test_mock import MOCK_ONLY
 

@@ -11,6 +11,7 @@ from paceline import cli
 from paceline.base.terminal.text import printable, printable_lines
 from paceline.diagnosis.reports.sources import local_process
 from paceline.launch.local.display import TextDisplay
+from paceline_core.result import Result
 from tests.support.run_builders import a_result, a_run, a_status, a_worker, serving
 
 from .checks import check_output
@@ -55,7 +56,7 @@ def test_only_script_output_is_printed_unescaped(capsys: pytest.CaptureFixture[s
     display.progress(a_status([a_worker(0, state=ESCAPE, reported={ESCAPE: 1.0})], training=ESCAPE))
     display.failure(FAILURE)
     result = a_result(a_status(), reported={f"{ESCAPE}": 1.0}, error=FAILURE, folder=ESCAPE)
-    display.result(result)
+    display.result(Result.from_json(result))
     out = capsys.readouterr().out
     check_output(out)
     assert "[red]?[31m" in out

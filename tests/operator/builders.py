@@ -9,7 +9,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.decision import Decision, DecisionSettings, Observed, pods_of
 from paceline_operator.decisions.in_place import Received, as_reported
-from paceline_operator.decisions.observe import End, Pod
+from paceline_operator.decisions.observe import ContainerExit, Pod
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.observability.metrics import Metrics
@@ -86,12 +86,12 @@ class Scene:
         return self
 
     def fail(self, name: str, code: int = 1, details: dict[str, Any] | None = None, **more: Any) -> "Scene":
-        end = End(code, details=details or {}, **more)
+        end = ContainerExit(code, details=details or {}, **more)
         return self.change(name, phase="Failed", ready=False, end=end, finished=self.now, noticed=self.now)
 
     def succeed(self, *names: str) -> "Scene":
         for name in names:
-            self.change(name, phase="Succeeded", ready=False, end=End(0), finished=self.now, noticed=self.now)
+            self.change(name, phase="Succeeded", ready=False, end=ContainerExit(0), finished=self.now, noticed=self.now)
         return self
 
     def link(self, *names: str) -> "Scene":

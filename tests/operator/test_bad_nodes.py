@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import bad_nodes
-from paceline_operator.decisions.observe import End, Trouble
+from paceline_operator.decisions.observe import ContainerExit, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.objects.pods import PodBuilder
 from paceline_operator.observability.news import news
@@ -19,7 +19,7 @@ from tests.support.operator_pods import environment
 from tests.support.operator_status import status_of
 
 CHECKPOINT = {"everySteps": 50, "to": "/checkpoints"}
-CRASH = {"phase": "Failed", "end": End(1)}
+CRASH = {"phase": "Failed", "end": ContainerExit(1)}
 
 
 def a_training(strategy: str = "Asynchronous", stragglers: Any = None, processes: int = 1, **policy: Any) -> Scene:
@@ -47,7 +47,7 @@ def report(scene: Scene, slowest: int | None, after: float = 0) -> list[str]:
 
 
 def failed(kind: str) -> dict[str, Any]:
-    return {"phase": "Failed", "end": End(1, details={"kind": kind, "message": "x"})}
+    return {"phase": "Failed", "end": ContainerExit(1, details={"kind": kind, "message": "x"})}
 
 
 @pytest.mark.parametrize(
@@ -59,8 +59,8 @@ def failed(kind: str) -> dict[str, Any]:
         (failed("WorkerQuarantined"), 1),
         ({"phase": "Failed", "disruption": Trouble("NodeRefused", "no healthy devices")}, 2),
         ({"phase": "Failed", "disruption": Trouble("Preempted", "a higher priority")}, None),
-        ({"phase": "Failed", "end": End(137, "OOMKilled")}, None),
-        ({"phase": "Failed", "end": End(1, details=VICTIM), "noticed": 1.0}, None),
+        ({"phase": "Failed", "end": ContainerExit(137, "OOMKilled")}, None),
+        ({"phase": "Failed", "end": ContainerExit(1, details=VICTIM), "noticed": 1.0}, None),
     ],
 )
 def test_node_is_avoided_after_node_related_failures(change: dict[str, Any], needed: int | None) -> None:

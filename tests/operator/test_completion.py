@@ -9,7 +9,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.modes import MODES
 from paceline_core.reporting.number_ranges import numbers, ranges
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.observe import End, Trouble
+from paceline_operator.decisions.observe import ContainerExit, Trouble
 from paceline_operator.decisions.persisted_state import TRAINING, PersistedState
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import VICTIM, names, settle
@@ -61,7 +61,7 @@ DONE = "all workers have finished their scripts"
 )
 def test_success_message_reports_non_finite_values(summary: Any, message: str) -> None:
     scene = finishing_scene().succeed("ps-0")
-    scene.change("ps-0", end=End(0, details={"summary": summary}))
+    scene.change("ps-0", end=ContainerExit(0, details={"summary": summary}))
     settle(scene)
     assert (scene.state.result, scene.state.message) == ("Succeeded", message)
 
@@ -304,7 +304,7 @@ def test_logs_hint_is_shown_only_if_pod_is_kept(policy: str, lingers: bool, show
 
 def test_logs_hint_names_the_failed_init_container() -> None:
     scene = Scene(a_spec(runPolicy={"backoffLimit": 0})).running()
-    scene.change("worker-1", phase="Failed", end=End(3, message="no such bucket", container="fetch"))
+    scene.change("worker-1", phase="Failed", end=ContainerExit(3, message="no such bucket", container="fetch"))
     settle(scene)
     assert scene.state.reason == "InitContainerFailed"
     assert scene.state.message.startswith("worker-1's init container fetch ended with exit code 3: no such bucket. ")

@@ -14,7 +14,7 @@ from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.completion import SAVING_SECONDS
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.observe import End, Trouble
+from paceline_operator.decisions.observe import ContainerExit, Trouble
 from paceline_operator.decisions.persisted_state import LONGEST_DELAY_SECONDS, TRAINING, PersistedState
 from tests.operator.builders import NOW, Scene, a_spec
 from tests.support.operator_decide import VICTIM, names, settle
@@ -208,10 +208,13 @@ def test_script_failure_before_pod_deletion_is_counted() -> None:
 @pytest.mark.parametrize(
     ("change", "kind"),
     [
-        ({"phase": "Failed", "end": End(137, "OOMKilled")}, "oom"),
-        ({"phase": "Failed", "end": End(1)}, "crash"),
-        ({"phase": "Failed", "end": End(1, details=NAN)}, "crash"),
-        ({"phase": "Failed", "end": End(1, details={"kind": "WorkerQuarantined", "message": "x"})}, "quarantine"),
+        ({"phase": "Failed", "end": ContainerExit(137, "OOMKilled")}, "oom"),
+        ({"phase": "Failed", "end": ContainerExit(1)}, "crash"),
+        ({"phase": "Failed", "end": ContainerExit(1, details=NAN)}, "crash"),
+        (
+            {"phase": "Failed", "end": ContainerExit(1, details={"kind": "WorkerQuarantined", "message": "x"})},
+            "quarantine",
+        ),
         ({"disruption": Trouble("Evicted", "")}, "evicted"),
         ({"disruption": Trouble("Preempted", "")}, "preempted"),
         ({"disruption": Trouble("NodeShutdown", "")}, "node"),

@@ -9,7 +9,7 @@ from kubernetes.aio import client
 from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import UNNEEDED_SECONDS
-from paceline_operator.decisions.observe import End
+from paceline_operator.decisions.observe import ContainerExit
 from tests.operator.api import Api, Operator, run, running
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import names, settle
@@ -29,7 +29,7 @@ def scene_with_done_workers(finished: set[int], **spec: Any) -> Scene:
 def deleted(scene: Scene) -> None:
     scene.change("worker-1", **DELETED)
     settle(scene)
-    scene.change("worker-1", phase="Succeeded", ready=False, end=End(0), finished=scene.now)
+    scene.change("worker-1", phase="Succeeded", ready=False, end=ContainerExit(0), finished=scene.now)
 
 
 def killed(scene: Scene) -> None:
@@ -95,7 +95,7 @@ def test_deleting_all_pods_succeeds_only_if_all_were_done(ended: bool) -> None:
     settle(scene)
     assert scene.state.broken is not None
     for name in scene.pods:
-        scene.change(name, phase="Succeeded", ready=False, end=End(0), finished=scene.now)
+        scene.change(name, phase="Succeeded", ready=False, end=ContainerExit(0), finished=scene.now)
     settle(scene)
     assert (scene.state.result == "Succeeded") == ended
 

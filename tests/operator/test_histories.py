@@ -21,7 +21,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision, pods_of
-from paceline_operator.decisions.observe import End, Pod, Trouble
+from paceline_operator.decisions.observe import ContainerExit, Pod, Trouble
 from paceline_operator.decisions.persisted_state import PersistedState
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import VICTIM
@@ -158,7 +158,7 @@ class History(RuleBasedStateMachine):
         details = VICTIM if victim else {}
         now, taken = self.scene.now, pod.terminating is not None
         times = observe.ends(now + self.skew, seen=now)
-        how = {"end": End(code, details=details), "taken_before": taken, "ready": False, **times}
+        how = {"end": ContainerExit(code, details=details), "taken_before": taken, "ready": False, **times}
         self.scene.change(pod.replica, phase="Failed" if code else "Succeeded", **how)
         if pod.terminating is not None:
             del self.pods[pod.replica]
@@ -169,7 +169,7 @@ class History(RuleBasedStateMachine):
         pod, now = self.one(data, "Running", "Pending"), self.scene.now
         why = Trouble("Evicted", "the node was low on memory")
         self.scene.change(
-            pod.replica, disruption=why, taken=now, phase="Failed", ready=False, end=End(137), finished=now
+            pod.replica, disruption=why, taken=now, phase="Failed", ready=False, end=ContainerExit(137), finished=now
         )
 
     @precondition(lambda self: bool(self.pods))

@@ -6,7 +6,7 @@ import pytest
 
 from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import observe
-from paceline_operator.decisions.observe import End, Trouble, seconds
+from paceline_operator.decisions.observe import ContainerExit, Trouble, seconds
 from paceline_operator.kubernetes_api.kubelet import newest_warning
 from tests.support.operator_observe import DISRUPTED, RAN, ended, pod
 
@@ -56,7 +56,11 @@ DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeco
         (pod(phase="Failed", reason="OutOfcpu", message="m"), "disruption", Trouble("NodeRefused", "OutOfcpu: m")),
         (pod(phase="Failed", reason="DeadlineExceeded", containerStatuses=RAN), "disruption", None),
         (pod(phase="Failed", reason="Evicted", message="m", containerStatuses=RAN), "disruption", None),
-        (pod(phase="Failed", reason="Evicted", message="m", containerStatuses=RAN), "end", End(-1, "Evicted", "m")),
+        (
+            pod(phase="Failed", reason="Evicted", message="m", containerStatuses=RAN),
+            "end",
+            ContainerExit(-1, "Evicted", "m"),
+        ),
         (
             pod(conditions=[{"type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager"}]),
             "disruption",
@@ -65,23 +69,27 @@ DELETED = {"deletionTimestamp": "2026-11-24T10:05:30Z", "deletionGracePeriodSeco
         (
             pod(phase="Failed", containerStatuses=ended(exitCode=137, reason="OOMKilled")),
             "end",
-            End(137, "OOMKilled"),
+            ContainerExit(137, "OOMKilled"),
         ),
         (
             pod(phase="Failed", containerStatuses=ended(exitCode=1, reason="Error", message='{"kind": "X"}')),
             "end",
-            End(1, "Error", '{"kind": "X"}', {"kind": "X"}),
+            ContainerExit(1, "Error", '{"kind": "X"}', {"kind": "X"}),
         ),
-        (pod(phase="Failed", containerStatuses=ended(exitCode=1, message="[1]")), "end", End(1, "", "[1]", {})),
+        (
+            pod(phase="Failed", containerStatuses=ended(exitCode=1, message="[1]")),
+            "end",
+            ContainerExit(1, "", "[1]", {}),
+        ),
         (
             pod(phase="Failed", containerStatuses=waiting("PodInitializing"), initContainerStatuses=FETCH),
             "end",
-            End(3, "Error", "no such bucket", container="fetch"),
+            ContainerExit(3, "Error", "no such bucket", container="fetch"),
         ),
         (
             pod(phase="Failed", reason="DeadlineExceeded", message="m", containerStatuses=RAN),
             "end",
-            End(-1, "DeadlineExceeded", "m"),
+            ContainerExit(-1, "DeadlineExceeded", "m"),
         ),
         (pod(phase="Running", initContainerStatuses=FETCH), "end", None),
         (pod(phase="Running", containerStatuses=[*ended(exitCode=0), PROXY]), "phase", "Succeeded"),

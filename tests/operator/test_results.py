@@ -7,7 +7,7 @@ import pytest
 from paceline_core.manifest.results_policy import CONDITION, Outcome
 from paceline_operator.decisions import status
 from paceline_operator.decisions.decision import TRANSFER_SECONDS
-from paceline_operator.decisions.observe import End
+from paceline_operator.decisions.observe import ContainerExit
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import VICTIM, names, settle
 
@@ -29,7 +29,7 @@ def reports(scene, name, outcome, details=""):
 
 
 def succeeds(scene, name, outcome):
-    return scene.succeed(name).change(name, end=End(0, details={"results": outcome} if outcome else {}))
+    return scene.succeed(name).change(name, end=ContainerExit(0, details={"results": outcome} if outcome else {}))
 
 
 def shown(scene, before=None):

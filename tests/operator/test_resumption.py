@@ -11,7 +11,7 @@ from paceline_core.lifecycle.launch import NEWEST, Launch, Role
 from paceline_core.status import CheckpointStatus
 from paceline_operator.decisions import resumption, training_answer
 from paceline_operator.decisions.decide import decide
-from paceline_operator.decisions.observe import End
+from paceline_operator.decisions.observe import ContainerExit
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.objects import pods
 from tests.operator.api import Api, Operator, run, running
@@ -138,7 +138,9 @@ def test_terminated_servers_checkpoint_overrides_last_poll() -> None:
     before = status_of(scene, replace(SLOW, checkpoint=SAVED))
     scene.change("worker-1", terminating=scene.now + 30)
     settle(scene)
-    scene.change("ps-0", end=End(0, details={"summary": {"checkpoint": TOLD | {"step": 163, "updates_since": 0}}}))
+    scene.change(
+        "ps-0", end=ContainerExit(0, details={"summary": {"checkpoint": TOLD | {"step": 163, "updates_since": 0}}})
+    )
     message = status_of(scene, None, before)["message"]
     assert "resumes from the checkpoint at step 163: restart 1 (0 of 3" in message
 

@@ -6,18 +6,18 @@ import pytest
 from msgspec import structs
 
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.status import Verdict
 from paceline_operator.decisions import status, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.goodput import TimeSpent
-from paceline_operator.decisions.observe import End, Trouble, seconds
+from paceline_operator.decisions.observe import ContainerExit, Trouble, seconds
 from paceline_operator.decisions.persisted_state import PersistedState
 from paceline_operator.decisions.training_answer import SlowWorker, TrainingProgress
 from tests.operator.builders import NOW, Scene, a_spec
 from tests.support.operator_status import SLOW, STRAGGLER, condition, status_of
 
-WHOLE = Verdict(2, 0.97, 0.028, 0.042, 0.4, Cause.COMPUTE, since=1_764_000_190.0)
+WHOLE = Verdict(2, 0.97, 0.028, 0.042, 0.4, FindingCause.COMPUTE, since=1_764_000_190.0)
 
 
 def test_running_status_shows_progress_and_straggler() -> None:
@@ -48,7 +48,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=structs.replace(WHOLE, cause=Cause.DATA, since=None)),
+            TrainingProgress(straggler=structs.replace(WHOLE, cause=FindingCause.DATA, since=None)),
             (
                 "True",
                 "SlowData",
@@ -57,7 +57,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=Cause.SEND)),
+            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=FindingCause.SEND)),
             (
                 "True",
                 "SlowSend",
@@ -65,7 +65,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=Cause.UNKNOWN, cost=0.0)),
+            TrainingProgress(straggler=structs.replace(STRAGGLER, cause=FindingCause.UNKNOWN, cost=0.0)),
             (
                 "True",
                 "SlowWorker",
@@ -74,7 +74,7 @@ def test_running_status_shows_progress_and_straggler() -> None:
             ),
         ),
         (
-            TrainingProgress(slow_worker=SlowWorker(3, stale=True, cause=Cause.COMPUTE)),
+            TrainingProgress(slow_worker=SlowWorker(3, stale=True, cause=FindingCause.COMPUTE)),
             ("False", "NobodyWaits", "worker-3 is slow and stale, but nobody waits for it; cause: computing"),
         ),
         (
@@ -229,7 +229,7 @@ def test_last_step_is_kept_only_within_an_attempt() -> None:
 def test_final_figures_come_from_the_termination_message() -> None:
     scene = Scene().running()
     summary = {"step": 40, "version": 40, "loss": 0.1, "reported": {"accuracy": 0.98}, "verdict": None}
-    scene.change("ps-0", phase="Succeeded", end=End(0, details={"summary": summary}))
+    scene.change("ps-0", phase="Succeeded", end=ContainerExit(0, details={"summary": summary}))
     progress = training_answer.final_progress(list(scene.pods.values()), 2)
     assert progress is not None
     new_status = status_of(scene, progress)
@@ -252,7 +252,7 @@ def test_terminated_server_does_not_report_full_progress() -> None:
     scene = Scene().running()
     before = status_of(scene, SLOW)
     left = {"summary": {"step": 13, "loss": 0.4, "reported": {}, "verdict": None}}
-    scene.succeed("ps-0").change("ps-0", end=End(0, details=left))
+    scene.succeed("ps-0").change("ps-0", end=ContainerExit(0, details=left))
     assert status_of(scene, training_answer.final_progress(scene.observed.pods, 2), before)["progress"] == "100%"
     scene.change("ps-0", terminating=scene.now + 30, taken=scene.now - 1)
     new_status = status_of(scene, training_answer.final_progress(scene.observed.pods, 2), before)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.modes import MODES
 from paceline_core.status import Verdict
 from paceline_operator.decisions import training_answer
@@ -112,7 +112,7 @@ def test_straggling_condition_quotes_the_finding():
 
 def test_straggler_and_goodput_are_parsed() -> None:
     progress = progress_of(a_response() | {"verdict": FOUND, "goodput": GOODPUT}, AT)
-    assert progress.straggler == Verdict(1, 0.9, 0.03, 0.05, 0.4, Cause.DATA, 9.0)
+    assert progress.straggler == Verdict(1, 0.9, 0.03, 0.05, 0.4, FindingCause.DATA, 9.0)
     assert progress.time_spent == TimeSpent({"productive": 5.0, "straggler": 1.0}, 3, AT), (
         "what was before, the operator sees itself"
     )
@@ -137,7 +137,7 @@ def test_advice_must_name_a_known_strategy(advice: Any, expected: Advice | None)
 def test_slowest_of_several_slow_workers_is_named() -> None:
     workers = [a_response(worker=i)["workers"][0] | {"step_seconds": i / 10, "verdicts": ["slow"]} for i in range(3)]
     workers[1] |= {"step_seconds": 9.0, "verdicts": ["slow", "stale"], "cause": "send"}
-    assert progress_of(a_response() | {"workers": workers}, AT).slow_worker == SlowWorker(1, True, Cause.SEND)
+    assert progress_of(a_response() | {"workers": workers}, AT).slow_worker == SlowWorker(1, True, FindingCause.SEND)
 
 
 def test_non_finite_values_are_dropped() -> None:

@@ -6,19 +6,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.observe.job_statistics import JobStatistics
+from paceline.diagnosis.observe.log_reader import checked
 from paceline.diagnosis.observe.rank_logs import Record
-from paceline.diagnosis.reports.sources.observed_run import spec_of
-from paceline_core.lifecycle.launch import Launch, Role
 
 
 def analyzed(name):
     data = gzip.decompress(Path(__file__).with_name(f"{name}.json.gz").read_bytes())
     logs = msgspec.json.decode(data, type=list[list[Record]])
-    job = JobStatistics(Launch(Role.COORDINATOR, 0, name, "", spec_of(len(logs)), ()), stall_seconds=300)
+    job = JobStatistics(Job.observed(name, len(logs)), stall_seconds=300)
     for rank, records in enumerate(logs):
         for record in records:
-            job.add(rank, record, now=0)
+            job.add(rank, checked(record), now=0)
     return job.status(is_finished=True)
 
 

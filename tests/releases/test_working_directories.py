@@ -14,9 +14,10 @@ from paceline.launch.pod.working_directory import WorkingDirectory
 from paceline.launch.result_files import State
 from paceline_core.lifecycle.launch import RUN_ID, Role
 from tests.releases import FIXTURES
-from tests.releases.record_working_directory import FIRST_UID, SECOND_UID
 from tests.support.inprocess import launch
 
+FIRST_UID = "11111111-1111-1111-1111-111111111111"  # See record_working_directory.py.
+SECOND_UID = "22222222-2222-2222-2222-222222222222"
 NEW_UID = "33333333-3333-3333-3333-333333333333"
 WHOLE = {"out/first.txt": "inherited", "log.txt": "one two", "run.sh": "true", "other.txt": "from worker 1 again"}
 HALF_WRITTEN = {"model.pt.partial": "PK\x03\x04half"}

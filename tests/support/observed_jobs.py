@@ -7,7 +7,8 @@ from pathlib import Path
 
 from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.samples import Activity, Part
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
@@ -85,7 +86,7 @@ def record(rank, steps, slow=None):
         (Part.BETWEEN, Activity.SCRIPT, ("train.py", 7, "main"), "", own),
     ]
     samples = ReportedSamples(len(rows), len(rows), lines, [(("main",), 1.0)])
-    return Record(rows, ReportedWorker(f"node-{rank // 2}"), samples, software=("cpu", "gloo", "2.8"))
+    return Record(rows, WorkerFacts(f"node-{rank // 2}"), samples, software=("cpu", "gloo", "2.8"))
 
 
 def write_ranks(folder, observer, ranks, size, previous=0, slow=None, ends=True):

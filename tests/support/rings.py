@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.injected_delay import InjectedDelay
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.phase_hooks import Observer
@@ -23,7 +24,7 @@ from paceline.training.backends.all_reduce.process_group import RingGroup
 from paceline.training.backends.all_reduce.ring_links import connect_links
 from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
 from paceline.training.backends.all_reduce.stream_ring import StreamRing
-from paceline.training.model.description import describe, trained_parameters
+from paceline.training.model.description import describe
 from paceline_core.spec import Gradients
 
 LIMIT_SECONDS = 20.0

@@ -1,6 +1,6 @@
 """Build a worker's parameter-server backend without the lifecycle around it."""
 
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.backends.base import WorkerContext
 from paceline.training.backends.parameter_server.client.backend import ParameterServerBackend
 from paceline.training.backends.parameter_server.local_steps.backend import LocalStepsBackend

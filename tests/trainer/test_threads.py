@@ -18,7 +18,7 @@ import pytest
 
 from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
 from paceline.diagnosis.analysis.worker_statistics import new_workers
-from paceline.diagnosis.probe.step_metrics import StepMetrics
+from paceline.diagnosis.probe.step_rows import StepReports
 from paceline.diagnosis.telemetry import http_pages
 from paceline.launch.local.planned_kills import PlannedKills
 from paceline.launch.local.replica import Replica, Start
@@ -95,7 +95,7 @@ IN_A_TRAINING: dict[tuple[str, str], tuple[Callable[[Patch], None], str]] = {
         lambda p: p.setattr(ShardConnection, "_send_early", raises),
         RAISED,
     ),
-    ("training/control/client.py", "self._run"): (lambda p: p.setattr(StepMetrics, "steps", raises), LOGGED),
+    ("training/control/client.py", "self._run"): (lambda p: p.setattr(StepReports, "steps", raises), LOGGED),
     ("diagnosis/telemetry/http_pages.py", "_serve"): (
         lambda p: p.setattr(http_pages.Server, "service_actions", raises),
         LOGGED,

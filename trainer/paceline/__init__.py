@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
-    from paceline.diagnosis.probe.step_metrics import LastStep
+    from paceline.diagnosis.probe.step_rows import LastStep
     from paceline.training.data.data_parallel import DataParallel
     from paceline.training.worker.training import Training
     from paceline_core.lifecycle.launch import Launch

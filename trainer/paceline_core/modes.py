@@ -60,6 +60,8 @@ def either(where: Callable[[Mode], bool] = lambda _: True) -> str:
 
 
 DEFAULT = next(iter(STRATEGIES))
+# The mode as which processes that never wait for each other are shown.
+INDEPENDENT = names(lambda mode: not (mode.knobs.waits_for_all or mode.knobs.waits_for_some))[0]
 WAITING = ", ".join(names(lambda mode: mode.knobs.waits_for_all))
 NOT_WAITING = either(lambda mode: not mode.knobs.waits_for_all)
 WITHOUT_SERVERS = ", ".join(names(lambda mode: mode.ring))

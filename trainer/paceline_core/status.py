@@ -152,17 +152,10 @@ class WorkerStatus(Struct):
         return "not connected" if self.away else self.state
 
 
-class Document(Struct, kw_only=True):
-    """The fields that /status and the final summary share."""
+class Lenient(Struct, kw_only=True):
+    """A document that stays readable if another release has written some of its fields differently."""
 
     ESSENTIAL: ClassVar[tuple[str, ...]] = ()
-
-    verdict: Verdict | None = None
-    goodput: GoodputStatus | None = None
-    checkpoint: CheckpointStatus | None = None
-    loss_not_finite: LossNotFinite | None = None
-    weights_not_finite: str | None = None  # The name of a non-finite tensor.
-    gpu_unused: Count | None = None  # A worker that trains on the CPU, although it was given a GPU.
 
     @classmethod
     def from_json(cls, data: object) -> Self:
@@ -180,6 +173,17 @@ class Document(Struct, kw_only=True):
                         problem, _, path = str(error).partition(" - at `$")
                         raise ValueError(f"{each.name}{path.rstrip('`')}: {problem}") from None
         return cls(**values)
+
+
+class Document(Lenient, kw_only=True):
+    """The fields that /status and the final summary share."""
+
+    verdict: Verdict | None = None
+    goodput: GoodputStatus | None = None
+    checkpoint: CheckpointStatus | None = None
+    loss_not_finite: LossNotFinite | None = None
+    weights_not_finite: str | None = None  # The name of a non-finite tensor.
+    gpu_unused: Count | None = None  # A worker that trains on the CPU, although it was given a GPU.
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""

@@ -50,7 +50,7 @@ class Observed:
     slowest: int | None = None  # The rank that it reports as slow, for a cause that a machine can have.
     linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
     is_linking: bool = False  # For a few seconds: some entrypoints have yet to be asked about their processes.
-    last_seen: Sequence[Pod] = ()  # Shard 0 or the coordinator of this attempt, even if that pod is gone.
+    last_seen: Sequence[Pod] = ()  # The control server of this attempt, even if that pod is gone.
     # These are as last reported in this attempt.
     memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank.
     stall: Explanation | None = None

@@ -4,7 +4,7 @@ from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import TEXT_LENGTH, End
+from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.decisions.pod_failures import FailureCause
@@ -26,7 +26,7 @@ def explained(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     )
     lacked = "host" if is_killed else lacked
     is_victim = cause.victim and cause.self_reported
-    end = End(pod.end.code or 1, kind, line if pod.is_worker else "", is_victim=is_victim, lacked=lacked)
+    end = ProcessEnd(pod.end.code or 1, kind, line if pod.is_worker else "", is_victim=is_victim, lacked=lacked)
     memory = _fastest_growing(observed, pod, on_device=lacked == "device")
     step = pod.end.details.get("step")
     step = step if isinstance(step, int) and 0 < step <= MAX_COUNT else None

@@ -22,7 +22,7 @@ from paceline_core.manifest.run_policy import RestartStrategy
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import bad_nodes, pod_failures, termination_message
 from paceline_operator.decisions.decision import Observed
-from paceline_operator.decisions.observe import End, Pod
+from paceline_operator.decisions.observe import ContainerExit, Pod
 from paceline_operator.decisions.persisted_state import TRAINING
 from paceline_operator.decisions.pod_failures import RESTART_TIMED_OUT, FailureCause
 
@@ -60,7 +60,7 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
         phase="Failed" if report.exit.code else "Succeeded",
         ready=False,
         lingers=pod.has_sidecars,
-        end=End(report.exit.code, message=message, details=termination_message.details(message)),
+        end=ContainerExit(report.exit.code, message=message, details=termination_message.details(message)),
         finished=finished,
         noticed=finished,
         taken_before=False,  # An entrypoint that is terminating exits instead of reporting.

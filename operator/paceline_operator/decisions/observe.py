@@ -42,7 +42,7 @@ class Trouble:
 
 
 @dataclass(frozen=True)
-class End:
+class ContainerExit:
     """The exit of a pod's main container, or of the init container that kept it from starting."""
 
     code: int
@@ -78,7 +78,7 @@ class Pod:
     disruption: Trouble | None = None  # Why the cluster evicted or stopped the pod.
     taken: float | None = None  # When the deletion or disruption began.
     trouble: Trouble | None = None
-    end: End | None = None
+    end: ContainerExit | None = None
     finished: float | None = None  # When the pod ended. Never in the future.
     noticed: float | None = None  # `finished`, or when the operator first saw the end if the node's clock is wrong.
     taken_before: bool | None = None  # It was already terminating when it ended. None if both were seen at once.
@@ -292,23 +292,23 @@ def _phase(metadata: Object, status: Object, terminated: Object | None) -> str:
     return "Failed" if terminated["exitCode"] else "Succeeded"
 
 
-def _end(terminated: Object | None, status: Object) -> End | None:
+def _end(terminated: Object | None, status: Object) -> ContainerExit | None:
     name = ""
     if terminated is None:
         if status.get("phase") != "Failed":
             return None
         name, terminated = _failed_init_container(status)
         if terminated is None:
-            return End(-1, status.get("reason", ""), status.get("message", ""))
+            return ContainerExit(-1, status.get("reason", ""), status.get("message", ""))
     message = terminated.get("message", "")
     details = termination_message.details(message)
-    return End(terminated["exitCode"], terminated.get("reason", ""), message, details, name)
+    return ContainerExit(terminated["exitCode"], terminated.get("reason", ""), message, details, name)
 
 
-def _eviction(status: Object) -> End | None:
+def _eviction(status: Object) -> ContainerExit | None:
     """Return the end of a pod evicted for its own resource use. An eviction for the node's sake has a condition."""
     evicted = status.get("phase") == "Failed" and status.get("reason") == EVICTED
-    return End(-1, EVICTED, status.get("message", "")) if evicted else None
+    return ContainerExit(-1, EVICTED, status.get("message", "")) if evicted else None
 
 
 def _failed_init_container(status: Object) -> tuple[str, Object | None]:

@@ -14,7 +14,7 @@ from paceline_core.lifecycle.restart_policy import (
     QUARANTINED,
     RESULTS_NOT_SAVED,
 )
-from paceline_operator.decisions.observe import EVICTED, End, Pod
+from paceline_operator.decisions.observe import EVICTED, ContainerExit, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
 STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
@@ -77,7 +77,7 @@ def cause(pod: Pod) -> FailureCause | None:
     return _exited(pod, pod.end)
 
 
-def _exited(pod: Pod, end: End) -> FailureCause:
+def _exited(pod: Pod, end: ContainerExit) -> FailureCause:
     source = f"{pod.replica}'s init container {end.container}" if end.container else pod.replica
     if end.reason == "OOMKilled":
         return FailureCause("OutOfMemory", f"{source} exceeded its container's memory limit and was killed")

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from paceline_core.diagnosis import memory
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.lifecycle import restart_policy
 from paceline_core.manifest import results_policy
 from paceline_core.reporting import metric_series
@@ -44,8 +44,17 @@ CONDITIONS = (
 NOBODY_WAITS = (False, "NobodyWaits", "no worker makes the others wait")
 NO_ADVICE = (False, "NothingFaster", "no other strategy is known to be faster")
 NOBODY_QUARANTINED = (False, "NobodyQuarantined", "no worker has been quarantined")
-SLOW: dict[str, str] = {Cause.DATA: "SlowData", Cause.COMPUTE: "SlowCompute", Cause.SEND: "SlowSend"}
-CAUSE_TEXT = {Cause.DATA: "its data", Cause.COMPUTE: "computing", Cause.SEND: "sending", Cause.UNKNOWN: "not known"}
+SLOW: dict[str, str] = {
+    FindingCause.DATA: "SlowData",
+    FindingCause.COMPUTE: "SlowCompute",
+    FindingCause.SEND: "SlowSend",
+}
+CAUSE_TEXT = {
+    FindingCause.DATA: "its data",
+    FindingCause.COMPUTE: "computing",
+    FindingCause.SEND: "sending",
+    FindingCause.UNKNOWN: "not known",
+}
 SEE_FINDINGS = (False, "NobodyWaits", "no particular worker is slow; status.findings says where the time goes")
 
 
@@ -145,7 +154,7 @@ def _straggling(state: PersistedState, progress: TrainingProgress | None, before
     if progress.straggler is not None:
         return (
             True,
-            SLOW.get(progress.straggler.cause or Cause.UNKNOWN, "SlowWorker"),
+            SLOW.get(progress.straggler.cause or FindingCause.UNKNOWN, "SlowWorker"),
             _straggler_message(progress.straggler, progress.findings),
         )
     if progress.slow_worker is not None:
@@ -209,7 +218,7 @@ def _slow_worker_message(worker: SlowWorker) -> str:
 
 
 def _cause_note(cause: str | None) -> str:
-    return f"; cause: {CAUSE_TEXT.get(Cause(cause), cause.replace('_', ' '))}" if cause else ""
+    return f"; cause: {CAUSE_TEXT.get(FindingCause(cause), cause.replace('_', ' '))}" if cause else ""
 
 
 def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:

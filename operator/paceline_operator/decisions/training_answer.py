@@ -14,7 +14,7 @@ from msgspec import structs
 from paceline_core import modes
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding, Location, names
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause, Location, names
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
@@ -55,7 +55,7 @@ class SlowWorker:
 
     worker: int
     stale: bool
-    cause: Cause | None = None
+    cause: FindingCause | None = None
 
 
 @dataclass(frozen=True)
@@ -126,7 +126,7 @@ class TrainingProgress:
 
     @classmethod
     def from_summary(cls, data: object, world_size: int) -> "TrainingProgress":
-        """Parse the summary in the termination message of shard 0 or the coordinator."""
+        """Parse the summary in the termination message of the control server."""
         summary = Summary.from_json(data)
         if summary.step is None:
             raise ValueError("the summary has no valid step")
@@ -154,7 +154,7 @@ class TrainingProgress:
 
 
 def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | None:
-    """Return the progress in the termination message of shard 0 or the coordinator, or None if there is none."""
+    """Return the progress in the termination message of the control server, or None if there is none."""
     for pod in pods:
         if not pod.is_worker and pod.ordinal == 0 and pod.end and "summary" in pod.end.details:
             try:
@@ -167,14 +167,14 @@ def final_progress(pods: Sequence[Pod], world_size: int) -> TrainingProgress | N
 
 
 def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointStatus | None:
-    """Return the checkpoint report that shard 0 or the coordinator left when it failed or was terminated."""
+    """Return the checkpoint report that the control server left when it failed or was terminated."""
     details = next((p.end.details for p in pods if p.end and not p.is_worker and p.ordinal == 0), {})
     summary = details.get("summary")
     return _checkpoint(Summary.from_json(summary if isinstance(summary, dict) else dict(details)).checkpoint)
 
 
 def caveats(pods: Sequence[Pod]) -> list[str]:
-    """Return what shard 0 or the coordinator reported about non-finite values, skipped updates and failed saves."""
+    """Return what the control server reported about non-finite values, skipped updates and failed saves."""
     data = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     summary = Summary.from_json(data) if isinstance(data, dict) else Summary()
     loss = summary.loss_not_finite
@@ -203,8 +203,8 @@ def _text(value: str, length: int) -> str:
     return "".join(c for c in value[:length] if c.isprintable())
 
 
-def _cause(cause: str | None) -> Cause | None:
-    return next((known for known in Cause if known == cause), None)
+def _cause(cause: str | None) -> FindingCause | None:
+    return next((known for known in FindingCause if known == cause), None)
 
 
 def _mean(values: Sequence[float]) -> float | None:
@@ -235,7 +235,7 @@ def _finding(finding: Finding) -> BriefFinding:
     words, ranks = (finding.workers, ()) if isinstance(finding, BriefFinding) else ("", finding.workers)
     at = finding.location
     return BriefFinding(
-        cause=Cause(finding.cause),
+        cause=FindingCause(finding.cause),
         workers=names(ranks) if ranks else _text(words, FINDING_LENGTH),
         node=_text(finding.node or "", FINDING_LENGTH),
         cost=round(finding.cost, 2),

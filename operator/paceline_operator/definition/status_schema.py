@@ -3,7 +3,7 @@
 from typing import Any
 
 from paceline_core import modes
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.modes import NOT_WAITING
 from paceline_operator.decisions.goodput import Stage
 
@@ -60,7 +60,7 @@ def _state() -> dict[str, Schema]:
 def _figures() -> dict[str, Schema]:
     finding = _object(
         "One cause of lost time.",
-        cause=_of("string", f"One of {', '.join(Cause)}."),
+        cause=_of("string", f"One of {', '.join(FindingCause)}."),
         workers=_of("string", "The workers at fault, if particular ones are."),
         node=_of("string", "The node that all of them run on."),
         cost=_of("number", "This cause's part of the delay, as a share of the step time."),

@@ -1,4 +1,4 @@
-"""Poll the read-only /status endpoint of each running training's shard 0 or coordinator."""
+"""Poll the read-only /status endpoint of each running training's the control server."""
 
 import asyncio
 import json

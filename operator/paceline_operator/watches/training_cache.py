@@ -61,7 +61,7 @@ class TrainingCache:
         return list(self._known[key].pods.values()) if key in self._known else []
 
     def reporting_pod(self, key: Key) -> Object | None:
-        """Return the last state seen of shard 0 or the coordinator, even if that pod is gone.
+        """Return the last state seen of the control server, even if that pod is gone.
 
         The kubelet removes a terminating pod right after it writes the termination message, often before a reconcile.
         """

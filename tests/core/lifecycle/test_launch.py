@@ -3,7 +3,8 @@
 import pytest
 
 from paceline_core.errors import LaunchError
-from paceline_core.lifecycle.launch import Launch, Role, Slowdown, replicas
+from paceline_core.lifecycle.launch import Launch, Role, replicas
+from paceline_core.lifecycle.slowdown import Slowdown
 from paceline_core.spec import TrainingSpec
 
 SPEC = TrainingSpec.model_validate(

@@ -11,7 +11,7 @@ from torch.utils.data import (
     TensorDataset,
 )
 
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.data.datasets import DataSet, DataSets
 from paceline.training.data.loader_kinds import batch_source
 from paceline.training.data.policy import DataPolicy

@@ -16,6 +16,7 @@ from paceline.diagnosis.probe.process_trace import ProcessTrace
 from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.telemetry import http_pages, metrics
 from paceline.launch.local.display import JsonDisplay, TextDisplay, summary
+from paceline_core.result import Result
 from tests.support.inprocess import Served, Trainee
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.trainer.json_text import strictly
@@ -76,7 +77,7 @@ def test_all_json_outputs_replace_nonfinite_numbers(
     web.server_close()
     assert page == with_losses(None)
     status_answer.read(page, "here")
-    failure.write_summary({"loss": value, "reported": {"a": value}}, str(tmp_path / "log"))
+    failure.write_summary(Result.from_json({"loss": value, "reported": {"a": value}}, str(tmp_path / "log")))
     assert strictly((tmp_path / "log").read_text()) == {"summary": {"loss": None, "reported": {"a": None}}}
     trace = ProcessTrace("worker-0", 0.0, offset=value)
     trace.write(str(tmp_path))
@@ -96,9 +97,9 @@ def test_displays_accept_null_and_nonfinite_values(
     top(run, Options(once=True))
     display = TextDisplay()
     display.progress(status)
-    display.result({**a_result(status, reported={"accuracy": value}), "folder": "here"})
+    display.result(Result.from_json({**a_result(status, reported={"accuracy": value}), "folder": "here"}))
     assert "accuracy not finite" in "\n".join(
-        summary({**a_result(status, reported={"accuracy": value}), "folder": "x"})
+        summary(Result.from_json({**a_result(status, reported={"accuracy": value}), "folder": "x"}))
     )
     assert "not finite" in report_command.page(run)[0]
     assert "accuracy not finite" in capsys.readouterr().out

@@ -26,6 +26,7 @@ from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.reports.sources.training_source import Snapshot
 from paceline.launch.local.display import summary
 from paceline_core.errors import SpecError
+from paceline_core.result import Result
 from paceline_core.status import Verdict
 from tests.support.run_builders import VERDICT, a_result, a_run, a_status, a_worker, serving, straggling
 
@@ -169,12 +170,14 @@ def test_time_remaining_includes_local_steps_exchanges() -> None:
 
 
 def test_short_run_is_too_short_for_a_straggler_verdict() -> None:
-    lines = summary(a_result(a_status([a_worker(w, last_arrivals=2) for w in range(4)]), folder="runs/x"))
+    lines = summary(
+        Result.from_json(a_result(a_status([a_worker(w, last_arrivals=2) for w in range(4)]), folder="runs/x"))
+    )
     assert "at least 20 updates are needed to identify a straggler" in lines
 
 
 def test_summary_shows_the_straggler_and_the_next_command() -> None:
-    lines = summary(a_result(straggling(), folder="runs/x"))
+    lines = summary(Result.from_json(a_result(straggling(), folder="runs/x")))
     assert lines[2].startswith("worker-2 made the others wait: 97% of all waiting")
     assert lines[-1] == "the run's files are in runs/x; for an HTML report: paceline report runs/x"
 
@@ -201,7 +204,7 @@ def test_suggested_command_matches_how_paceline_was_invoked(
 
 
 def test_suggested_command_quotes_a_folder_with_spaces() -> None:
-    lines = summary(a_result(straggling(), folder="my runs/x"))
+    lines = summary(Result.from_json(a_result(straggling(), folder="my runs/x")))
     assert lines[-1].endswith("for an HTML report: paceline report 'my runs/x'")
 
 

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from paceline.launch.pod import leftovers, operator_link
+from paceline.launch.pod import operator_link
 from paceline_core.lifecycle import in_place
 from paceline_core.lifecycle.in_place import Action, Exit, Order, Report
 from paceline_core.lifecycle.launch import Launch, Role
@@ -307,14 +307,3 @@ def test_broken_link_thread_gives_up_restarting(
         with socket.create_connection(listener.getsockname()):
             eventually(lambda: link._is_over)
     assert "division by zero" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("text", "kills"), [("oom 3\noom_kill 2\noom_group_kill 0\n", 2), ("oom_kill_disable 0\noom_kill 0\n", 0), ("", 0)]
-)
-def test_oom_kills_are_read_from_the_cgroup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, kills: int
-) -> None:
-    (tmp_path / "events").write_text(text)
-    monkeypatch.setattr(leftovers, "OOM_COUNTERS", (tmp_path / "missing", tmp_path / "events"))
-    assert leftovers.oom_kills() == kills

@@ -1,4 +1,4 @@
-"""Read the limits of this process's cgroups."""
+"""Read the limits and counters of this process's cgroups, in versions 1 and 2."""
 
 import os
 import re
@@ -65,6 +65,26 @@ def cpu_seconds(root: Path = ROOT) -> float | None:
     return next((int(words[1]) / 1e6 for words in _words(root, "", "cpu.stat") if words[:1] == ["usage_usec"]), None)
 
 
+def cpu_periods(root: Path = ROOT) -> tuple[int, int] | None:
+    """Return the scheduling periods under the nearest CPU limit and the throttled ones, or None without a limit."""
+    for controller in ("cpu", ""):
+        for folder in _folders(root, controller):
+            counts = sizes(folder / "cpu.stat")
+            if counts["nr_periods"]:
+                return counts["nr_periods"], counts["nr_throttled"]
+    return None
+
+
+def oom_kills(root: Path = ROOT) -> int:
+    """Return how many processes of this cgroup the kernel has killed for lack of memory, or 0 if that is unknown."""
+    for controller, name in (("", "memory.events"), ("memory", "memory.oom_control")):
+        for folder in _folders(root, controller):
+            counts = sizes(folder / name)
+            if "oom_kill" in counts:
+                return counts["oom_kill"]
+    return 0
+
+
 def values(root: Path, controller: str, *names: str) -> Iterator[list[int]]:
     """Yield the numbers in these files for this process's cgroup and each ancestor that sets a limit.
 
@@ -89,6 +109,13 @@ def _folders(root: Path, controller: str) -> Iterator[Path]:
         entries = [line.split(":", 2) for line in (root / "proc/self/cgroup").read_text().splitlines()]
     except OSError:
         return
-    for own in (Path(path.lstrip("/")) for _, controllers, path in entries if controller in controllers.split(",")):
+    for _, controllers, path in entries:
+        if controller not in controllers.split(","):
+            continue
+        # Version 1 mounts some controllers together, as in `cpu,cpuacct`, and usually adds a link for each.
+        hierarchy = root / "sys/fs/cgroup" / controller
+        if not hierarchy.exists():
+            hierarchy = hierarchy.with_name(controllers or hierarchy.name)
+        own = Path(path.lstrip("/"))
         for folder in (own, *own.parents):
-            yield root / "sys/fs/cgroup" / controller / folder
+            yield hierarchy / folder

@@ -6,6 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 
+class Number(float):
+    """A float that may be non-finite. JSON has no such numbers, so frames carry them as "nan", "inf" and "-inf"."""
+
+
 def dumps(value: Any, indent: int | None = None, separators: tuple[str, str] | None = None) -> str:
     """Serialize a value as JSON."""
     try:

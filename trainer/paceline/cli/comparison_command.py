@@ -11,9 +11,9 @@ from paceline.cli import report_command
 from paceline.diagnosis.reports import code_sections, comparison, formatting, rendering
 from paceline.diagnosis.reports.comparison import ComparedRun
 from paceline.diagnosis.reports.manifest_differences import differences
-from paceline.diagnosis.reports.sources.run_files import RunResult
 from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
+from paceline_core.result import Result
 
 PAGE = "comparison.html"
 
@@ -55,7 +55,7 @@ def page(runs: Sequence[Run]) -> str:
 
 def _read(run: Run, letter: str) -> ComparedRun:
     snapshot = run.snapshot()
-    result = run.result() or RunResult()
+    result = run.result() or Result()
     training = report_command.training_of(run)
     return ComparedRun(
         letter,

@@ -113,9 +113,14 @@ def _summary(analysis: "subprocess.Popen[bytes]", ending: str, folder: Path) -> 
         if analysis.returncode:
             return [f"paceline: there is no summary, because the analysis ended with code {analysis.returncode}"]
         from paceline.launch.local.display import summary
+        from paceline_core.result import Result
 
-        result = json.loads(output or "null")
-        return [] if result is None else ["", *summary(result | {"folder": str(folder)})]
+        printed = json.loads(output or "null")
+        if printed is None:
+            return []
+        result = Result.from_json(printed)
+        result.folder = str(folder)
+        return ["", *summary(result)]
     except subprocess.TimeoutExpired:
         return [f"paceline: there is no summary, because {folder} could not be read within {END_SECONDS:g} s"]
     except Exception as error:  # The exit code must stay the command's.

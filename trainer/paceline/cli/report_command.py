@@ -12,11 +12,11 @@ from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, printable_lines
 from paceline.diagnosis.reports import code_sections, formatting, heat_map, machine, rendering, sections, steps_csv
 from paceline.diagnosis.reports.sections import Facts, Section
-from paceline.diagnosis.reports.sources.run_files import RestartAnswer, RunFailure, RunResult
 from paceline.diagnosis.reports.sources.run_folders import ObservedRun, Run
 from paceline.diagnosis.reports.sources.training_source import Snapshot
 from paceline_core import modes
 from paceline_core.errors import SpecError
+from paceline_core.result import Failure, Restart, Result
 from paceline_core.spec import DistributedTraining
 
 PAGE = "report.html"
@@ -52,7 +52,7 @@ def write(text: str, default: Path, output: Path | None) -> None:
 def page(run: Run) -> tuple[str, int]:
     """Return the report's HTML and the number of unreadable lines in steps.csv."""
     snapshot = run.snapshot()
-    result = run.result() or RunResult()
+    result = run.result() or Result()
     training = training_of(run)
     facts = facts_of(snapshot, result, training, run)
     name = result.training or (training.metadata.name if training else Path(run.name).name)
@@ -81,7 +81,7 @@ def page(run: Run) -> tuple[str, int]:
     return text, facts.steps.unreadable
 
 
-def facts_of(snapshot: Snapshot, result: RunResult, training: DistributedTraining | None, run: Run) -> Facts:
+def facts_of(snapshot: Snapshot, result: Result, training: DistributedTraining | None, run: Run) -> Facts:
     """Collect the data for a run's report. Raises SpecError."""
     status = snapshot.status
     strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
@@ -120,7 +120,7 @@ def _machine(run: Run, facts: Facts) -> list[Section]:
     return [] if section is None else [section]
 
 
-def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
+def _headline(snapshot: Snapshot, facts: Facts, result: Result) -> list[str]:
     """Summarize the run in a few sentences."""
     seconds = result.duration_seconds
     after = "" if seconds is None else f" after {formatting.duration(seconds)}"
@@ -141,7 +141,7 @@ def _headline(snapshot: Snapshot, facts: Facts, result: RunResult) -> list[str]:
     return [formatting.sentence(text) for text in sentences]
 
 
-def _restart_note(restarts: Sequence[RestartAnswer]) -> str:
+def _restart_note(restarts: Sequence[Restart]) -> str:
     """Explain that the page shows only the steps since the last full restart."""
     since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
     times = formatting.counted(len(restarts), "time")
@@ -180,7 +180,7 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
     return tiles
 
 
-def _failure(run: Run, error: RunFailure | None) -> Mapping[str, Any] | None:
+def _failure(run: Run, error: Failure | None) -> Mapping[str, Any] | None:
     """Return the failure's details, with the log tail of the replica that failed first."""
     if error is None:
         return None
@@ -201,7 +201,7 @@ def _tail(folder: Path, name: str) -> str:
         return str(error)
 
 
-def _environment(run: Run, result: RunResult, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
+def _environment(run: Run, result: Result, training: DistributedTraining | None) -> Sequence[tuple[str, str]]:
     machine = result.machine
     cpus = machine.get("cpus")
     values = {

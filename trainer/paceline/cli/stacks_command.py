@@ -17,7 +17,7 @@ WORKER = "worker-"
 def print_stacks(source: TrainingSource) -> None:
     """Print the stacks, and the workers that did not answer. Raises SpecError if none did."""
     processes = source.processes("stacks")
-    # A worker cannot answer while a call holds the GIL, but server 0 or the coordinator then has its stacks.
+    # A worker cannot answer while a call holds the GIL, but the control server then has its stacks.
     frozen = [_fetch(process) for process in processes if process.replica in ("ps-0", "coordinator-0")]
     found = next((answer for answer in frozen if isinstance(answer, dict)), {})
     known = {f"{WORKER}{worker}" for worker in found}

@@ -2,7 +2,7 @@
 
 Each replica is one process in the file: workers show their steps and phases, and servers their updates. Arrows lead
 from the end of a worker's send phase to each update that used its gradient. All times are microseconds since the first
-event, on the clock of server 0 or the coordinator.
+event, on the clock of the control server.
 """
 
 import re
@@ -29,7 +29,7 @@ class TraceAnswer(Answer):
     """A /trace response, with Unix times on the process's own clock."""
 
     replica: Clean
-    offset: Time = 0.0  # Add this to convert a time to server 0's clock.
+    offset: Time = 0.0  # Add this to convert a time to the control server's clock.
     spans: tuple[tuple[Clean, Time, Time, Count], ...] = ()  # phase, begin, end, step
     updates: tuple[tuple[Count, Time, Time, tuple[Push, ...]], ...] = ()  # version, begin, end
     cut: bool = False  # Older entries were dropped.
@@ -59,7 +59,7 @@ class TraceAnswer(Answer):
         return self.model_copy(update={"spans": spans, "updates": self.updates[-count:], "cut": True})
 
     def micros(self, time: float) -> int:
-        """Convert a time on this process's clock to microseconds on server 0's clock."""
+        """Convert a time on this process's clock to microseconds on the control server's clock."""
         return round((time + self.offset) * 1e6)
 
 

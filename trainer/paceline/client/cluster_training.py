@@ -97,7 +97,7 @@ class ClusterTraining:
         return Path(f"{self.training}-trace.json")
 
     def snapshot(self) -> Snapshot:
-        """Read the resource, and fetch the status from server 0 or the coordinator."""
+        """Read the resource, and fetch the status from the control server."""
         body = self._get()
         resource = self._resource(body)
         if resource.phase in ENDED:
@@ -116,7 +116,7 @@ class ClusterTraining:
         return self._resource(self._get()).phase in ENDED
 
     def first_pod(self) -> str:
-        """Return the name of the pod that serves the status: server 0 or the coordinator. Raises SpecError."""
+        """Return the name of the pod that serves the status: the control server. Raises SpecError."""
         return self._first_pod(self._get())
 
     def processes(self, page: str = "trace") -> Sequence[Process]:

@@ -7,12 +7,13 @@ import accelerate
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from paceline.base.parameters import trained_parameters
 from paceline.integrations import environment, unsaved_state
 from paceline.integrations.accelerate_base import AcceleratorWithoutDDP, connect_for_mesh
 from paceline.integrations.other_models import OtherModels
 from paceline.integrations.prepared_loader import PreparedBatches, PreparedLoader
 from paceline.training.data.sharded_loader import ShardedLoader
-from paceline.training.model.description import is_sharded, trained_parameters
+from paceline.training.model.description import is_sharded
 from paceline.training.worker.framework_loop import StepLoss, adapt_to_framework
 from paceline_core.errors import UsageError
 

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import paceline
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, lightning_packages
 from paceline.integrations._torch import lightning_loop
@@ -19,7 +20,6 @@ from paceline.integrations.lightning_packages import is_a, pl
 from paceline.integrations.lightning_progress import LightningProgress
 from paceline.training.control.collectives import store_group
 from paceline.training.data.loader_processes import survive_sigterm
-from paceline.training.model.description import trained_parameters
 from paceline.training.worker.framework_loop import StepLoss
 from paceline_core.errors import UsageError
 

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.nn.utils import prune
 
-from paceline.training.model.description import trained_parameters
+from paceline.base.parameters import trained_parameters
 
 MODULE_FLAGS = ("training", "track_running_stats")
 

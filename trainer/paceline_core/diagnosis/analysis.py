@@ -7,14 +7,13 @@ from paceline_core.diagnosis import account, explanation, samples, what_if
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis.baseline import Baseline
-from paceline_core.diagnosis.findings import Cause, Finding
+from paceline_core.diagnosis.findings import Finding, FindingCause
 from paceline_core.diagnosis.losses import MIN_COST, Period
-from paceline_core.diagnosis.measurements import Work, WorkerFacts, reporting
+from paceline_core.diagnosis.measurements import WARM_UP_STEPS, Work, WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Lines, Samples, Stack, WorkerSamples
 from paceline_core.diagnosis.slowdowns import Slowdown, Slowdowns
 from paceline_core.diagnosis.what_if import Losses
 
-WARM_UP_STEPS = 2  # A process's first steps include its start-up, and must not be added.
 MIN_STEPS = MIN_ROUNDS - 2 * WARM_UP_STEPS  # Steps that the baseline learns before any is analyzed.
 MARK_SECONDS = 2.0  # The window of recent steps advances in strides of this much training time.
 
@@ -73,7 +72,7 @@ class Analysis:
             self._account = inputs, account.of(*inputs)
         return self._account[1]
 
-    def _explain(self, losses: Losses, slowdowns: Mapping[Cause, Slowdown], is_recent: bool) -> list[Finding]:
+    def _explain(self, losses: Losses, slowdowns: Mapping[FindingCause, Slowdown], is_recent: bool) -> list[Finding]:
         def lines(worker: int) -> Lines:
             return self.samples[worker].lines(is_recent)
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from paceline_core.diagnosis import samples, wording
 from paceline_core.diagnosis.baseline import lower_quartile
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause
 from paceline_core.diagnosis.losses import MIN_COST, Loss, Period
 from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Lines
@@ -20,9 +20,9 @@ SHARE_OF_WORST = 0.25
 SLOW_ALONE = 0.25  # A worker that nobody waits for is named from this excess, as a share of the step, at any cost.
 CHANCE = 0.02  # Freezes are one worker's if chance would give it as many this rarely.
 # What a loss means if it moves from worker to worker.
-WITHOUT_WORKER = {Cause.COMPUTE: Cause.UNKNOWN, Cause.SEND: Cause.COMMUNICATION}
+WITHOUT_WORKER = {FindingCause.COMPUTE: FindingCause.UNKNOWN, FindingCause.SEND: FindingCause.COMMUNICATION}
 # A wait that is not measured looks like one of these.
-NEEDS_ALL_WAITS = (Cause.COMPUTE, Cause.UNEVEN_STAGES)
+NEEDS_ALL_WAITS = (FindingCause.COMPUTE, FindingCause.UNEVEN_STAGES)
 
 
 def explain(period: Period) -> list[Finding]:
@@ -31,19 +31,21 @@ def explain(period: Period) -> list[Finding]:
     if losses.seconds <= 0:
         return []
     found: list[Loss] = []
-    remaining = defaultdict[Cause, float](float, losses.shared)
+    remaining = defaultdict[FindingCause, float](float, losses.shared)
     unsure = _with_unseen_waits(period)
     for cause in PER_WORKER:
         gaps = _at_fault(losses, cause, period.facts)
         if unsure and cause in NEEDS_ALL_WAITS:
-            gaps = {worker: gap for worker, gap in gaps.items() if cause is Cause.COMPUTE and worker not in unsure}
+            gaps = {
+                worker: gap for worker, gap in gaps.items() if cause is FindingCause.COMPUTE and worker not in unsure
+            }
         seconds = sum(losses.lost[cause][worker] for worker in gaps)
         if seconds < MIN_COST * losses.seconds:
             least = math.inf if period.in_lockstep else SLOW_ALONE * losses.seconds / losses.steps
             gaps = {worker: gap for worker, gap in gaps.items() if gap >= least}
             seconds = sum(losses.lost[cause][worker] for worker in gaps)
         found += _of_workers(period, cause, gaps) if gaps else ()
-        rest = Cause.UNKNOWN if unsure and cause in NEEDS_ALL_WAITS else WITHOUT_WORKER.get(cause, cause)
+        rest = FindingCause.UNKNOWN if unsure and cause in NEEDS_ALL_WAITS else WITHOUT_WORKER.get(cause, cause)
         remaining[rest] += sum(losses.lost[cause]) - seconds
     found += SharedLosses(period, remaining).notable()
     return sorted((wording.finding(loss, period) for loss in found), key=lambda finding: -finding.cost)
@@ -58,22 +60,22 @@ def _with_unseen_waits(period: Period) -> set[int]:
     if any(each.blind_spot for each in facts):
         return set(range(len(facts)))
     sizes = Counter(each.stage for each in facts)
-    slow = _at_fault(period.losses, Cause.COMPUTE, facts) if len(sizes) > 1 else {}
+    slow = _at_fault(period.losses, FindingCause.COMPUTE, facts) if len(sizes) > 1 else {}
     counts = Counter(facts[worker].stage for worker in slow)
     return {worker for worker in slow if 2 * counts[facts[worker].stage] > sizes[facts[worker].stage]}
 
 
-def _of_workers(period: Period, cause: Cause, gaps: Mapping[int, float]) -> Iterator[Loss]:
+def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) -> Iterator[Loss]:
     """Compare slow workers' lines with the others'. Those that run other code are not slow machines."""
     stages = {period.facts[worker].stage for worker in gaps}
     others = [rank for rank in reporting(period.facts) if rank not in gaps and period.facts[rank].stage in stages]
     usual = samples.mean(map(period.lines, samples.spread_over(others)))
 
-    def loss(named: Cause, workers: Collection[int], lines: Lines) -> Loss:
+    def loss(named: FindingCause, workers: Collection[int], lines: Lines) -> Loss:
         seconds = sum(period.losses.lost[cause][worker] for worker in workers)
         return Loss(named, seconds, lines, {worker: gaps[worker] for worker in workers})
 
-    if cause is not Cause.COMPUTE:
+    if cause is not FindingCause.COMPUTE:
         own = period.lines(max(gaps, key=gaps.__getitem__))
         yield loss(cause, gaps, samples.of_cause(cause, samples.beyond(own, usual)))
         return
@@ -82,14 +84,14 @@ def _of_workers(period: Period, cause: Cause, gaps: Mapping[int, float]) -> Iter
     }
     scripts = {worker: gap for worker, gap in gaps.items() if sum(extra[worker].values()) >= gap / 2}
     if scripts:
-        yield loss(Cause.SCRIPT, scripts, extra[max(scripts, key=gaps.__getitem__)])
+        yield loss(FindingCause.SCRIPT, scripts, extra[max(scripts, key=gaps.__getitem__)])
     if machines := [worker for worker in gaps if worker not in scripts]:
         yield loss(cause, machines, {})
 
 
-def _at_fault(losses: Losses, cause: Cause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
+def _at_fault(losses: Losses, cause: FindingCause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
     """Return the workers that have this cause more than the others, with their mean excess over those per step."""
-    if cause is Cause.UNEVEN_BATCHES:
+    if cause is FindingCause.UNEVEN_BATCHES:
         return {}
     means = [total / losses.steps for total in losses.excess[cause]]
     variances = [
@@ -101,13 +103,13 @@ def _at_fault(losses: Losses, cause: Cause, facts: Sequence[WorkerFacts]) -> dic
     for group, mean in zip(groups, means, strict=True):
         peers[group].append(mean)
     usual = {group: lower_quartile(values) for group, values in peers.items()}
-    if cause is Cause.COMPUTE:  # Its excess is already over the healthy workers, which one fast worker is not.
+    if cause is FindingCause.COMPUTE:  # Its excess is already over the healthy workers, which one fast worker is not.
         usual = {group: max(0.0, value) if len(peers[group]) > 2 else value for group, value in usual.items()}
     gaps = [mean - usual[group] for group, mean in zip(groups, means, strict=True)]
     usual_variance = statistics.median(variances)
     least = max(MIN_EXCESS, MIN_COST * losses.seconds / losses.steps, SHARE_OF_WORST * max(gaps))
     # The largest of n random gaps is about sqrt(2 ln n) standard errors. A script's own work is never chance.
-    errors = 0.0 if cause is Cause.BETWEEN_STEPS else 1 + math.sqrt(2 * math.log(len(means)))
+    errors = 0.0 if cause is FindingCause.BETWEEN_STEPS else 1 + math.sqrt(2 * math.log(len(means)))
     freezing = _freezing(losses.freezes[cause])
     return {
         worker: gap

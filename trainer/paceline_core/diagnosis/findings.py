@@ -1,17 +1,19 @@
 """The result of the diagnosis, as /status and result.json carry it."""
 
+from __future__ import annotations
+
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
 
-from paceline_core.bounds import Count, Number, Ranks
+from paceline_core import lazy_bounds as bounds
 from paceline_core.reporting.number_ranges import ranges
 
 LISTED = 3  # Workers that a sentence names one by one.
 RANGES_LENGTH = 60  # Characters.
 
 
-class Cause(StrEnum):
+class FindingCause(StrEnum):
     """A reason why steps take longer than they need to."""
 
     COMPUTE = "compute"
@@ -29,7 +31,7 @@ class Cause(StrEnum):
 
 
 # The causes that another machine may not have. The others come from the script, and would follow a worker.
-MACHINE_CAUSES = frozenset({Cause.COMPUTE, Cause.DATA, Cause.SEND, Cause.UNKNOWN})
+MACHINE_CAUSES = frozenset({FindingCause.COMPUTE, FindingCause.DATA, FindingCause.SEND, FindingCause.UNKNOWN})
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +39,7 @@ class Location:
     """A line of code."""
 
     file: str
-    line: Count
+    line: bounds.Count
     function: str
 
     def __str__(self) -> str:
@@ -48,17 +50,17 @@ class Location:
 class Finding:
     """One cause of lost time. No second is counted in two findings."""
 
-    cause: str  # A Cause, unless a newer trainer reported it.
-    workers: Ranks  # Empty if no particular worker is at fault.
+    cause: str  # A FindingCause, unless a newer trainer reported it.
+    workers: bounds.Ranks  # Empty if no particular worker is at fault.
     node: str | None  # The node that all of these workers run on.
-    cost: Number  # This cause's part of the delay, as a share of the step time.
+    cost: bounds.Number  # This cause's part of the delay, as a share of the step time.
     evidence: str
     advice: str  # Empty if no change is known to help.
     stage: int | None = None  # The pipeline stage with the most work.
     since_step: int | None = None  # The step at which all workers became slower than they had been.
     location: Location | None = None  # The innermost line of the user's code, or else of a library.
     worst: int | None = None  # The slowest of the workers.
-    gain: Number | None = None  # The share of the step time that the advice can save.
+    gain: bounds.Number | None = None  # The share of the step time that the advice can save.
 
 
 def names(workers: Collection[int]) -> str:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.samples import Lines, Stack
 from paceline_core.diagnosis.slowdowns import Slowdown
@@ -19,7 +19,7 @@ class Period(NamedTuple):
 
     losses: Losses
     facts: Sequence[WorkerFacts]
-    slowdowns: Mapping[Cause, Slowdown]
+    slowdowns: Mapping[FindingCause, Slowdown]
     lines: Callable[[int], Lines]
     stacks: Callable[[int], Mapping[Stack, float]]  # Of the whole run.
     earlier: Lines  # The workers' lines before the latest slowdown.
@@ -43,7 +43,7 @@ class Kind(Enum):
 class Loss:
     """The seconds that one cause has cost, and the lines on which they were sampled, in seconds per step."""
 
-    cause: Cause
+    cause: FindingCause
     seconds: float
     lines: Lines = field(default_factory=dict)
     gaps: Mapping[int, float] = field(default_factory=dict)  # The workers at fault, with their excess per step.

@@ -1,12 +1,16 @@
 """The inputs of the diagnosis: each worker's steps and facts."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from paceline_core import lazy_bounds as bounds
 from paceline_core.diagnosis.memory import MemoryStatus
 
+WARM_UP_STEPS = 2  # A process's first steps include its start-up, so the analysis leaves them out.
 THROTTLED = 0.1  # The share of throttled periods above which a CPU limit is evidence.
 CONTENDED = 0.15  # The share of its time that a thread waits for a CPU above which that is evidence.
 
@@ -55,14 +59,15 @@ class Work(NamedTuple):
         return self.own + self.wait
 
 
-class CpuUse(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class CpuUse:
     """The CPUs that a worker may use, and the shares of recent time in which its thread ran and waited for one."""
 
-    available: int = 1
-    processes: int = 1  # The training's workers and servers on these CPUs.
-    threads: int = 1  # For one operator.
-    running: float = 0.0
-    waiting: float = 0.0
+    available: bounds.Positive = 1
+    processes: bounds.Positive = 1  # The training's workers and servers on these CPUs.
+    threads: bounds.Positive = 1  # For one operator.
+    running: bounds.Finite = 0.0
+    waiting: bounds.Finite = 0.0
 
     @property
     def is_contended(self) -> bool:
@@ -70,35 +75,42 @@ class CpuUse(NamedTuple):
         return self.waiting >= CONTENDED
 
 
-class ScriptSetup(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class ScriptSetup:
     """The settings of a worker's script that the advice depends on."""
 
     is_distributed: bool = False  # By paceline.distribute().
     shards_data: bool = False  # With paceline.shard().
     balances_lengths: bool = False
     collects_together: bool = False
-    loader_processes: int = 0
+    loader_processes: bounds.LongCount = 0
     has_persistent_loader: bool = False
-    backward_passes: int = 1  # In one step.
-    exchanges: int = 1  # The backward passes of a step that end with an exchange of the gradients.
+    backward_passes: bounds.LongCount = 1  # In one step.
+    exchanges: bounds.LongCount = 1  # The backward passes of a step that end with an exchange of the gradients.
 
 
 @dataclass(frozen=True)
 class WorkerFacts:
-    """A worker's node and stage, and the readings of its machine. None means that a value cannot be read."""
+    """A worker's node and stage, and the readings of its machine. None means that a value cannot be read.
+
+    Workers report this type and observed jobs store it, so a new field needs a default.
+    """
 
     node: str | None = None
-    stage: int = 0  # Its pipeline stage.
-    throttled: float | None = None  # The share of recent scheduling periods in which it reached its CPU limit.
-    gpu_clock: int | None = None  # MHz.
-    gpu_limits: tuple[str, ...] = ()  # Why the GPU's clock is held down.
+    stage: bounds.LongCount = 0  # Its pipeline stage.
+    # The share of recent scheduling periods in which it reached its CPU limit.
+    throttled: Annotated[float, bounds.Meta(ge=0, le=1)] | None = None
+    gpu_clock: bounds.LongCount | None = None  # MHz.
+    gpu_limits: Annotated[tuple[str, ...], bounds.Meta(max_length=8)] = ()  # Why the GPU's clock is held down.
     repeats_batches: bool = False  # It computes on another worker's batches, as in tensor parallelism.
     cpu: CpuUse = field(default_factory=CpuUse)
     script: ScriptSetup = field(default_factory=ScriptSetup)
-    slowest_server: int | None = None
-    free_cpus: float | None = None  # How many of the CPUs that it may use were idle recently.
+    slowest_server: bounds.LongCount | None = None
+    # How many of the CPUs that it may use were idle recently.
+    free_cpus: Annotated[float, bounds.Meta(ge=0, le=1 << 31)] | None = None
     blind_spot: str = ""  # Why its time cannot be compared with the others', such as waits that are not measured.
-    notes: tuple[str, ...] = ()  # Sentences about its use of a device, which need no timing.
+    # Sentences about its use of a device, which need no timing.
+    notes: Annotated[tuple[str, ...], bounds.Meta(max_length=8)] = ()
     memory: MemoryStatus | None = None
     is_observed: bool = False  # By `paceline observe`, which has no settings that change a training.
     is_missing: bool = False  # It has reported nothing.

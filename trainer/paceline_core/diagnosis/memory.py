@@ -3,13 +3,14 @@
 A cache that is still filling looks like a leak. So growth is urgent only once it has taken a good share of the room.
 """
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, Struct
-
-from paceline_core.bounds import Count
+from paceline_core import lazy_bounds as bounds
 
 POINTS = 8  # In each window.
 WINDOWS = 20  # Each is twice as long as the previous one. With a reading every 2 s, the last covers three months.
@@ -28,24 +29,26 @@ PARTS = {
 UNITS = (("s", 1), ("min", 60), ("h", 3600))
 
 
-class Growth(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Growth:
     """The steady growth of one of `PARTS`."""
 
     part: str
-    bytes_a_second: Count
-    seconds_left: Count  # Until the limit, which other workers may be filling too.
+    bytes_a_second: bounds.Count
+    seconds_left: bounds.Count  # Until the limit, which other workers may be filling too.
     is_urgent: bool = False
 
 
-class MemoryStatus(Struct, frozen=True, omit_defaults=True):
+@dataclass(frozen=True, slots=True)
+class MemoryStatus:
     """A worker's latest memory use. Memory that neither grows steadily nor is level has an unknown trend."""
 
-    process: Count = 0
-    loaders: Count = 0
-    device: Count = 0  # The allocator's peak, which does not depend on the moment within a step.
+    process: bounds.Count = 0
+    loaders: bounds.Count = 0
+    device: bounds.Count = 0  # The allocator's peak, which does not depend on the moment within a step.
     is_level: bool = False
     is_device_level: bool = False
-    growth: Annotated[tuple[Growth, ...], Meta(max_length=8)] = ()
+    growth: Annotated[tuple[Growth, ...], bounds.Meta(max_length=8)] = ()
 
     def growing(self, on_device: bool) -> list[Growth]:
         """Return the growth on the device or else on the host, without any part of a newer release."""

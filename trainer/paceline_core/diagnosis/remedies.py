@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.losses import Kind, Loss
 from paceline_core.diagnosis.measurements import Phase, WorkerFacts
 from paceline_core.diagnosis.samples import Activity, Line
@@ -64,7 +64,7 @@ class Seen:
 class Remedy(NamedTuple):
     """Advice for a cause or a kind of it. The text is a format for the `Seen`, and `gain` is a share of the step."""
 
-    subject: Cause | Kind
+    subject: FindingCause | Kind
     text: str
     applies: Callable[[Seen], object] = lambda _: True
     gain: Callable[[Seen], float] = lambda seen: seen.cost
@@ -89,70 +89,75 @@ def _grows_in_backward(seen: Seen) -> bool:
 
 
 RAISE_CPU_LIMIT = "Raise the pod's CPU limit, or remove it and keep the request."
-OWN_WORK = (Cause.SCRIPT, Cause.BETWEEN_STEPS)
+OWN_WORK = (FindingCause.SCRIPT, FindingCause.BETWEEN_STEPS)
 TABLE = (
-    *(Remedy(cause, RAISE_CPU_LIMIT, _is_throttled) for cause in (Cause.COMPUTE, Cause.DATA, Cause.SEND)),
+    *(
+        Remedy(cause, RAISE_CPU_LIMIT, _is_throttled)
+        for cause in (FindingCause.COMPUTE, FindingCause.DATA, FindingCause.SEND)
+    ),
     Remedy(Kind.HELD_CLOCK, "Check the GPU's cooling and power limit with nvidia-smi -q."),
-    Remedy(Cause.COMPUTE, "Check what else runs on the node, or move the worker.", lambda seen: seen.loss.gaps),
-    Remedy(Cause.COMPUTE, "Detach each tensor that carries a step's graph into the next.", _grows_in_backward),
-    Remedy(Cause.SEND, "Check the node's network link, and what else uses it."),
-    Remedy(Cause.SERVER, "Give the servers more CPUs, or raise parameterServer.replicas."),
-    Remedy(Cause.UNEVEN_STAGES, "Move layers from this stage to the others.", lambda seen: seen.loss.gaps),
+    Remedy(FindingCause.COMPUTE, "Check what else runs on the node, or move the worker.", lambda seen: seen.loss.gaps),
+    Remedy(FindingCause.COMPUTE, "Detach each tensor that carries a step's graph into the next.", _grows_in_backward),
+    Remedy(FindingCause.SEND, "Check the node's network link, and what else uses it."),
+    Remedy(FindingCause.SERVER, "Give the servers more CPUs, or raise parameterServer.replicas."),
+    Remedy(FindingCause.UNEVEN_STAGES, "Move layers from this stage to the others.", lambda seen: seen.loss.gaps),
     Remedy(
-        Cause.DATA,
+        FindingCause.DATA,
         "The loader's processes start again and again. Create the DataLoader once, before the loop.",
         lambda seen: seen.mostly(Activity.STARTING_LOADER) and seen.facts.script.has_persistent_loader,
     ),
     Remedy(
-        Cause.DATA,
+        FindingCause.DATA,
         "The loader's processes start again in each epoch. Set the DataLoader's persistent_workers=True.",
         *_part(Activity.STARTING_LOADER),
     ),
     Remedy(
-        Cause.DATA,
+        FindingCause.DATA,
         "Set the DataLoader's num_workers={0.loaders} and persistent_workers=True, so that it loads during the step.",
         _loaders_help(Activity.FETCHING),
         lambda seen: seen.loading_gain,
     ),
     Remedy(
-        Cause.DATA,
+        FindingCause.DATA,
         "Raise the DataLoader's num_workers to {0.loaders}.",
         _loaders_help(Activity.AWAITING_LOADER),
         lambda seen: seen.loading_gain,
     ),
     Remedy(
-        Cause.GARBAGE_COLLECTION,
+        FindingCause.GARBAGE_COLLECTION,
         "Remove this call of gc.collect(), or make it rarely and in the same step on all workers.",
         lambda seen: seen.line and seen.line.call == "gc.collect",
     ),
     Remedy(
-        Cause.GARBAGE_COLLECTION,
+        FindingCause.GARBAGE_COLLECTION,
         "Call gc.disable(), and gc.collect() in the same step on all workers, such as every hundredth.",
         lambda seen: seen.facts.is_observed,
     ),
     Remedy(
-        Cause.GARBAGE_COLLECTION,
+        FindingCause.GARBAGE_COLLECTION,
         "Raise workers.collectGarbageEverySteps, or keep fewer Python objects.",
         lambda seen: seen.facts.script.collects_together,
     ),
     Remedy(
-        Cause.GARBAGE_COLLECTION, "Make all workers collect together and rarely, with workers.collectGarbageEverySteps."
+        FindingCause.GARBAGE_COLLECTION,
+        "Make all workers collect together and rarely, with workers.collectGarbageEverySteps.",
     ),
     Remedy(
-        Cause.UNEVEN_BATCHES,
+        FindingCause.UNEVEN_BATCHES,
         "Check that the lengths given to paceline.shard() match the work, or split the longest samples.",
         lambda seen: seen.facts.script.balances_lengths,
     ),
     Remedy(
-        Cause.UNEVEN_BATCHES,
+        FindingCause.UNEVEN_BATCHES,
         "Give the workers equal work in each step with paceline.shard(loader, lengths=...).",
         lambda seen: seen.facts.script.shards_data,
     ),
     Remedy(
-        Cause.UNEVEN_BATCHES, "Give the workers equal work in each step, with a sampler that groups samples by length."
+        FindingCause.UNEVEN_BATCHES,
+        "Give the workers equal work in each step, with a sampler that groups samples by length.",
     ),
     Remedy(
-        Cause.COMMUNICATION,
+        FindingCause.COMMUNICATION,
         "Do twice the work per exchange, with larger batches or more accumulation steps.",
         lambda seen: not (seen.facts.blind_spot or seen.loss.slowdown),
         lambda seen: seen.cost / 2,
@@ -167,12 +172,12 @@ TABLE = (
         "Run all but the last forward and backward pass of a step inside the DDP model's no_sync().",
     ),
     Remedy(
-        Cause.SCRIPT,
+        FindingCause.SCRIPT,
         "Replace this Python code with a few operations on whole tensors, or compute its result once.",
         lambda seen: seen.line and seen.line.activity is Activity.PYTHON_LOOP and seen.mostly(Activity.PYTHON_LOOP),
         lambda seen: seen.cost * seen.share(Activity.PYTHON_LOOP),
     ),
-    Remedy(Cause.BETWEEN_STEPS, "Evaluate less often, or on fewer samples.", *_part(Activity.EVALUATING)),
+    Remedy(FindingCause.BETWEEN_STEPS, "Evaluate less often, or on fewer samples.", *_part(Activity.EVALUATING)),
     *(Remedy(cause, "Save or log less often, or in the background.", *_part(Activity.WRITING)) for cause in OWN_WORK),
     *(
         Remedy(cause, "Do this work less often, in the background, or on all workers.", lambda seen: seen.loss.gaps)

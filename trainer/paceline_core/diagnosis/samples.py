@@ -7,7 +7,7 @@ from itertools import accumulate, islice
 from typing import NamedTuple, TypeVar
 
 from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
-from paceline_core.diagnosis.findings import Cause, Location
+from paceline_core.diagnosis.findings import FindingCause, Location
 from paceline_core.diagnosis.measurements import Phase
 
 MAX_DEPTH = 64  # Frames of a stack.
@@ -63,7 +63,11 @@ PARTS = dict.fromkeys(Phase, Part.STEP) | {
     Phase.LINK: Part.WAIT,
     Phase.WAIT: Part.WAIT,
 }
-SAMPLED_PARTS = {Cause.DATA: Part.DATA, Cause.BETWEEN_STEPS: Part.BETWEEN, Cause.GARBAGE_COLLECTION: Part.COLLECTION}
+SAMPLED_PARTS = {
+    FindingCause.DATA: Part.DATA,
+    FindingCause.BETWEEN_STEPS: Part.BETWEEN,
+    FindingCause.GARBAGE_COLLECTION: Part.COLLECTION,
+}
 
 
 class Line(NamedTuple):
@@ -206,7 +210,7 @@ def by_location(lines: Lines) -> list[tuple[Line, float]]:
     return sorted(((main[location], seconds) for location, seconds in totals.items()), key=lambda item: -item[1])
 
 
-def of_cause(cause: Cause, lines: Lines) -> Lines:
+def of_cause(cause: FindingCause, lines: Lines) -> Lines:
     """Return the lines of the part that a cause is timed in."""
     return select(lines, [SAMPLED_PARTS[cause]], USERS) if cause in SAMPLED_PARTS else {}
 

@@ -4,26 +4,26 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from paceline_core.diagnosis import samples
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.losses import MIN_COST, Kind, Loss, Period
 from paceline_core.diagnosis.measurements import reporting
 from paceline_core.diagnosis.samples import COMPUTING, Activity, Line, Lines, Part, select
 
 # Every training has an exchange, some jitter and some work of its own, so these need a higher cost.
-MIN_COSTS = {Cause.COMMUNICATION: 0.2, Cause.SERVER: 0.2, Cause.UNKNOWN: 0.1}
+MIN_COSTS = {FindingCause.COMMUNICATION: 0.2, FindingCause.SERVER: 0.2, FindingCause.UNKNOWN: 0.1}
 MIN_ROUTINE_COST = 0.1
 MIN_ROUTINE_SECONDS = 0.005  # Per step.
 MIN_LAUNCHING_COST = 0.25
-Claim = tuple[Cause, Kind | None]
-SCRIPT: Claim = Cause.SCRIPT, None
-BETWEEN: Claim = Cause.BETWEEN_STEPS, None
+Claim = tuple[FindingCause, Kind | None]
+SCRIPT: Claim = FindingCause.SCRIPT, None
+BETWEEN: Claim = FindingCause.BETWEEN_STEPS, None
 # Whose the worker's own seconds are. Those of a model or of operators are work, and belong to no loss.
 MISTAKES: dict[Activity, Claim] = {
-    Activity.ANOMALY_DETECTION: (Cause.SETTINGS, Kind.ANOMALY_DETECTION),
-    Activity.COMPILING: (Cause.SETTINGS, Kind.COMPILING),
+    Activity.ANOMALY_DETECTION: (FindingCause.SETTINGS, Kind.ANOMALY_DETECTION),
+    Activity.COMPILING: (FindingCause.SETTINGS, Kind.COMPILING),
     Activity.PYTHON_LOOP: SCRIPT,
-    Activity.LAUNCHING: (Cause.SCRIPT, Kind.LAUNCHING),
-    Activity.STARTING_LOADER: (Cause.DATA, None),
+    Activity.LAUNCHING: (FindingCause.SCRIPT, Kind.LAUNCHING),
+    Activity.STARTING_LOADER: (FindingCause.DATA, None),
 }
 WAITS = {Activity.COLLECTIVE: Kind.COLLECTIVES, Activity.SHARDS: Kind.SHARDS}
 
@@ -37,7 +37,7 @@ def _claim(line: Line) -> Claim | None:
 class SharedLosses:
     """The shared losses of a period, for which the what-if analysis has left these `timed` seconds."""
 
-    def __init__(self, period: Period, timed: Mapping[Cause, float]) -> None:
+    def __init__(self, period: Period, timed: Mapping[FindingCause, float]) -> None:
         self._period = period
         self._losses = period.losses
         self._timed = timed
@@ -55,7 +55,7 @@ class SharedLosses:
     def notable(self) -> list[Loss]:
         """Return the losses that are large enough for a finding."""
         own = [self._data(), self._between_steps(), *self._in_step()]
-        plain = (Cause.SERVER, Cause.UNEVEN_BATCHES, Cause.UNEVEN_STAGES)
+        plain = (FindingCause.SERVER, FindingCause.UNEVEN_BATCHES, FindingCause.UNEVEN_STAGES)
         found = [*self._with_garbage(own), *self._communication(), self._jitter(), *map(self._of_clocks, plain)]
         return [loss for loss in found if self._is_notable(loss)]
 
@@ -74,7 +74,7 @@ class SharedLosses:
         usual = max(MIN_ROUTINE_SECONDS * self._losses.steps, MIN_ROUTINE_COST * self._losses.seconds)
         return seconds if seconds > usual or claim[1] is Kind.ANOMALY_DETECTION else 0.0
 
-    def _of_clocks(self, cause: Cause, lines: Lines | None = None) -> Loss:
+    def _of_clocks(self, cause: FindingCause, lines: Lines | None = None) -> Loss:
         """Return what the clocks show of a cause. After a slowdown, its lines are those that have grown."""
         slowdown = self._period.slowdowns.get(cause)
         lines = lines or {}
@@ -83,16 +83,16 @@ class SharedLosses:
         return Loss(cause, self._timed[cause], lines, slowdown=slowdown)
 
     def _data(self) -> Loss:
-        loss = self._of_clocks(Cause.DATA, samples.of_cause(Cause.DATA, self._mean))
-        starts = self._claimed.get((Cause.DATA, None), {})  # Of an evaluation's loader.
+        loss = self._of_clocks(FindingCause.DATA, samples.of_cause(FindingCause.DATA, self._mean))
+        starts = self._claimed.get((FindingCause.DATA, None), {})  # Of an evaluation's loader.
         return replace(loss, seconds=loss.seconds + self._seconds(starts), lines={**loss.lines, **starts})
 
     def _between_steps(self) -> Loss:
         """Return the script's own work between steps. The clocks show it too if it is periodic, or has grown."""
         lines = select(self._mean, [Part.BETWEEN])
-        has_grown = Cause.BETWEEN_STEPS in self._period.slowdowns
+        has_grown = FindingCause.BETWEEN_STEPS in self._period.slowdowns
         own = {line: each for line, each in lines.items() if (_claim(line) or (has_grown and BETWEEN)) == BETWEEN}
-        loss = self._of_clocks(Cause.BETWEEN_STEPS, own)
+        loss = self._of_clocks(FindingCause.BETWEEN_STEPS, own)
         timed = loss.seconds + (0.0 if has_grown else self._losses.periodic)
         share = self._seconds(own) / self._seconds(lines) if self._seconds(lines) else float(not self._is_sampled)
         return replace(loss, seconds=max(timed * share, self._routine(BETWEEN)))
@@ -102,15 +102,15 @@ class SharedLosses:
         found = {
             claim: Loss(claim[0], self._routine(claim), lines, kind=claim[1])
             for claim, lines in self._claimed.items()
-            if claim[0] in (Cause.SCRIPT, Cause.SETTINGS)
+            if claim[0] in (FindingCause.SCRIPT, FindingCause.SETTINGS)
         }
-        slower = self._of_clocks(Cause.COMPUTE)
+        slower = self._of_clocks(FindingCause.COMPUTE)
         is_forward = slower.slowdown is not None and not slower.slowdown.is_in_torch
         grown = samples.other_code(self._mean, self._period.earlier) if is_forward else {}
         if not grown or self._seconds(grown) < slower.seconds / 2:
             return [*found.values(), slower]
         claim = _claim(max(grown, key=grown.__getitem__)) or SCRIPT
-        loss = found.pop(claim, Loss(Cause.SCRIPT, 0.0))
+        loss = found.pop(claim, Loss(FindingCause.SCRIPT, 0.0))
         seconds = max(loss.seconds, slower.seconds)
         return [
             *found.values(),
@@ -119,7 +119,9 @@ class SharedLosses:
 
     def _with_garbage(self, losses: list[Loss]) -> list[Loss]:
         """Add the garbage collections: to the loss whose main line sets them off by allocating, or as their own."""
-        pauses = self._of_clocks(Cause.GARBAGE_COLLECTION, samples.of_cause(Cause.GARBAGE_COLLECTION, self._mean))
+        pauses = self._of_clocks(
+            FindingCause.GARBAGE_COLLECTION, samples.of_cause(FindingCause.GARBAGE_COLLECTION, self._mean)
+        )
         for loss in filter(self._is_notable, losses):
             for main, _ in samples.by_location(loss.lines)[:1]:
                 own = {line: seconds for line, seconds in pauses.lines.items() if line.location == main.location}
@@ -130,7 +132,7 @@ class SharedLosses:
 
     def _communication(self) -> Iterator[Loss]:
         """Divide the time in which all workers wait by what they wait in."""
-        whole = self._of_clocks(Cause.COMMUNICATION)
+        whole = self._of_clocks(FindingCause.COMMUNICATION)
         waits = select(self._mean, [Part.WAIT])
         kinds = {kind: select(waits, [Part.WAIT], [activity]) for activity, kind in WAITS.items()}
         shares = {kind: self._seconds(lines) / (self._seconds(waits) or 1.0) for kind, lines in kinds.items()}
@@ -139,11 +141,11 @@ class SharedLosses:
         gradients = whole.seconds * (1 - sum(shares.values()))
         exchanges = max(1, min(each.script.exchanges for each in self._facts))
         yield replace(whole, seconds=gradients / exchanges)
-        yield Loss(Cause.SETTINGS, gradients * (1 - 1 / exchanges), kind=Kind.NEEDLESS_EXCHANGES)
+        yield Loss(FindingCause.SETTINGS, gradients * (1 - 1 / exchanges), kind=Kind.NEEDLESS_EXCHANGES)
 
     def _jitter(self) -> Loss:
         """Return the delays that move from worker to worker. If they lack CPUs, that also stretches their work."""
-        loss = self._of_clocks(Cause.UNKNOWN)
+        loss = self._of_clocks(FindingCause.UNKNOWN)
         cpu = sorted((each.cpu for each in self._facts), key=lambda each: each.waiting)[(len(self._facts) - 1) // 4]
         if not cpu.is_contended or cpu.processes * cpu.threads <= cpu.available:
             return loss
@@ -151,5 +153,7 @@ class SharedLosses:
         share = self._seconds(select(in_step, [Part.STEP], COMPUTING)) / self._seconds(in_step) if in_step else 1.0
         runnable = cpu.running + cpu.waiting
         delayed = 1 - (cpu.running / runnable) ** cpu.threads  # An operator waits for the last of its threads.
-        work = min(runnable * self._losses.seconds, share * max(0.0, self._losses.compute - self._timed[Cause.COMPUTE]))
-        return Loss(Cause.SETTINGS, loss.seconds + delayed * work, kind=Kind.TOO_FEW_CPUS)
+        work = min(
+            runnable * self._losses.seconds, share * max(0.0, self._losses.compute - self._timed[FindingCause.COMPUTE])
+        )
+        return Loss(FindingCause.SETTINGS, loss.seconds + delayed * work, kind=Kind.TOO_FEW_CPUS)

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from paceline_core.diagnosis.baseline import MAX_GROWTH
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.measurements import Phase
 from paceline_core.diagnosis.what_if import StepLosses
 
@@ -20,14 +20,20 @@ HISTORY = 200  # Steps, evenly spread over the run, that tell steady growth from
 PERIODS = 5
 COMPUTE_PHASES = (Phase.FORWARD, Phase.BACKWARD, Phase.UPDATE)
 MOSTLY = 0.75
-PARTS = (Cause.COMPUTE, Cause.BETWEEN_STEPS, Cause.DATA, Cause.COMMUNICATION, Cause.SERVER)
+PARTS = (
+    FindingCause.COMPUTE,
+    FindingCause.BETWEEN_STEPS,
+    FindingCause.DATA,
+    FindingCause.COMMUNICATION,
+    FindingCause.SERVER,
+)
 
 
 @dataclass(frozen=True)
 class Slowdown:
     """The growth of one part of the step, from `before` to `after` seconds, which began at `step`."""
 
-    cause: Cause
+    cause: FindingCause
     step: int
     before: float
     after: float
@@ -43,7 +49,7 @@ class Slowdown:
 class _Sample(NamedTuple):
     step: int
     size: float
-    parts: dict[Cause, float]
+    parts: dict[FindingCause, float]
     phases: Mapping[Phase, float]
 
 
@@ -52,8 +58,8 @@ class Slowdowns:
 
     def __init__(self) -> None:
         self.current: Slowdown | None = None
-        self._latest: dict[Cause, Slowdown] = {}
-        self._added = Counter[Cause]()  # The seconds that each cause's slowdowns have added to the run.
+        self._latest: dict[FindingCause, Slowdown] = {}
+        self._added = Counter[FindingCause]()  # The seconds that each cause's slowdowns have added to the run.
         self._start_again(workers=0)
 
     @property
@@ -66,15 +72,15 @@ class Slowdowns:
         self._workers = workers
         self._block: list[_Sample] = []
         self._block_seconds = 0.0
-        self._earlier = Counter[Cause]()
+        self._earlier = Counter[FindingCause]()
         self._earlier_size = 0.0
         self._earlier_steps = 0
         self._history: list[_Sample] = []
         self._stride = 1
         self._steps = 0
-        self._unexplained = Counter[Cause]()  # All seconds of each part that have not counted as growth.
+        self._unexplained = Counter[FindingCause]()  # All seconds of each part that have not counted as growth.
 
-    def add(self, number: int, step: StepLosses) -> dict[Cause, float]:
+    def add(self, number: int, step: StepLosses) -> dict[FindingCause, float]:
         """Add a step. If it ends a slow block, return the seconds by which the block's routine work has grown."""
         if len(step.workers) != self._workers:  # Those that remain may always have been slower than the others.
             self._start_again(len(step.workers))
@@ -105,13 +111,13 @@ class Slowdowns:
             start = self._history[0].step
             before[cause] = statistics.median(sample.parts[cause] for sample in self._history[:PERIODS])
             added[cause] = max(0.0, self._unexplained[cause] - before[cause] * self._steps)
-        phase = self._grown_phase(block) if cause is Cause.COMPUTE else None
+        phase = self._grown_phase(block) if cause is FindingCause.COMPUTE else None
         self.current = self._latest[cause] = Slowdown(cause, start, before[cause], now[cause], is_steady, phase)
         self._added.update({cause: added[cause]})
         self._unexplained.subtract(added)
         return {part: added[part] for part in step.routine}  # The other parts count as lost in every step already.
 
-    def costing(self, seconds: float) -> dict[Cause, Slowdown]:
+    def costing(self, seconds: float) -> dict[FindingCause, Slowdown]:
         """Return the latest slowdown of each cause whose slowdowns have added at least this much time to the run."""
         return {cause: slowdown for cause, slowdown in self._latest.items() if self._added[cause] >= seconds}
 
@@ -124,7 +130,7 @@ class Slowdowns:
         self._steps += 1
         self._unexplained.update(sample.parts)
 
-    def _grows_steadily(self, cause: Cause) -> bool:
+    def _grows_steadily(self, cause: FindingCause) -> bool:
         """Return True if a part has grown in each period of the run, and in none by most of the whole."""
         seconds = [sample.parts[cause] for sample in self._history]
         bounds = pairwise(len(seconds) * period // PERIODS for period in range(PERIODS + 1))
@@ -146,9 +152,9 @@ class Slowdowns:
             self._earlier_size += sample.size
         self._earlier_steps += len(block)
 
-    def _expected(self, size: float) -> dict[Cause, float]:
+    def _expected(self, size: float) -> dict[FindingCause, float]:
         """Return the earlier seconds per step, with as much more compute as larger inputs can explain."""
         expected = {cause: self._earlier[cause] / self._earlier_steps for cause in PARTS}
         if self._earlier_size > 0:
-            expected[Cause.COMPUTE] *= max(1.0, size * self._earlier_steps / self._earlier_size) ** MAX_GROWTH
+            expected[FindingCause.COMPUTE] *= max(1.0, size * self._earlier_steps / self._earlier_size) ** MAX_GROWTH
         return expected

@@ -14,19 +14,19 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from paceline_core.diagnosis.baseline import Baseline, lower_quartile
-from paceline_core.diagnosis.findings import Cause
+from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.measurements import Phase, Work
 
 FREEZE = 0.5  # A worker freezes if it alone costs this share of a step.
 # The causes that can make one worker later than another.
 PER_WORKER = (
-    Cause.COMPUTE,
-    Cause.DATA,
-    Cause.SEND,
-    Cause.UNEVEN_BATCHES,
-    Cause.UNEVEN_STAGES,
-    Cause.GARBAGE_COLLECTION,
-    Cause.BETWEEN_STEPS,
+    FindingCause.COMPUTE,
+    FindingCause.DATA,
+    FindingCause.SEND,
+    FindingCause.UNEVEN_BATCHES,
+    FindingCause.UNEVEN_STAGES,
+    FindingCause.GARBAGE_COLLECTION,
+    FindingCause.BETWEEN_STEPS,
 )
 
 
@@ -35,10 +35,12 @@ class StepLosses(NamedTuple):
 
     seconds: float
     workers: list[int]
-    excess: dict[Cause, list[float]]  # How much longer each worker took. It is negative where a worker was faster.
-    lost: dict[Cause, list[float]]  # How much of the step each worker's excess cost.
-    shared: dict[Cause, float]  # What all workers lost alike.
-    routine: dict[Cause, float]  # The compute time and the time between steps of the ideal step.
+    excess: dict[
+        FindingCause, list[float]
+    ]  # How much longer each worker took. It is negative where a worker was faster.
+    lost: dict[FindingCause, list[float]]  # How much of the step each worker's excess cost.
+    shared: dict[FindingCause, float]  # What all workers lost alike.
+    routine: dict[FindingCause, float]  # The compute time and the time between steps of the ideal step.
     size: float  # The mean input size.
     periodic: float  # The time between steps that all workers have beyond that of most steps.
     phases: Mapping[Phase, float]  # Of the worker that computed least.
@@ -55,12 +57,12 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
     excess, compute = _compute_excess(stages, baseline)
     link = lower_quartile(work.link for work in works)
     between = min(work.between for work in works)
-    excess[Cause.BETWEEN_STEPS] = [work.between - between for work in works]
-    excess[Cause.SEND] = [work.link - link for work in works]
+    excess[FindingCause.BETWEEN_STEPS] = [work.between - between for work in works]
+    excess[FindingCause.SEND] = [work.link - link for work in works]
     shared = {}
     for cause, values in (
-        (Cause.DATA, [work.data for work in works]),
-        (Cause.GARBAGE_COLLECTION, [work.collection for work in works]),
+        (FindingCause.DATA, [work.data for work in works]),
+        (FindingCause.GARBAGE_COLLECTION, [work.collection for work in works]),
     ):
         shared[cause] = least = max(0.0, min(values))
         excess[cause] = [value - least for value in values]
@@ -74,9 +76,9 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
         costs = [max(0.0, own) / work.wall * seconds / len(works) for own, work in zip(late, works, strict=True)]
         exchange = link + min(work.wait for work in works)
     if len(stages) == 1:  # A pipeline's stages also wait for it to fill and to drain.
-        shared[Cause.SERVER] = min(max(0.0, exchange), statistics.median(work.server for work in works))
-        shared[Cause.COMMUNICATION] = exchange - shared[Cause.SERVER]
-    routine = {Cause.COMPUTE: compute, Cause.BETWEEN_STEPS: between}
+        shared[FindingCause.SERVER] = min(max(0.0, exchange), statistics.median(work.server for work in works))
+        shared[FindingCause.COMMUNICATION] = exchange - shared[FindingCause.SERVER]
+    routine = {FindingCause.COMPUTE: compute, FindingCause.BETWEEN_STEPS: between}
     size = sum([work.size for work in works]) / len(works)
     periodic = max(0.0, between - baseline.between)
     phases = min(works, key=lambda work: work.compute).phases()
@@ -85,7 +87,7 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
 
 def _compute_excess(
     stages: Mapping[int, Mapping[int, Work]], baseline: Baseline
-) -> tuple[dict[Cause, list[float]], float]:
+) -> tuple[dict[FindingCause, list[float]], float]:
     """Return how the input, the stage and the worker's speed each lengthened its compute time, and the ideal time."""
     batches: list[float] = []
     speeds: list[float] = []
@@ -99,7 +101,11 @@ def _compute_excess(
         usual += [healthy] * len(step)
     ideal = sum(usual) / len(usual)
     heavy = [seconds - ideal if len(stages) > 1 else 0.0 for seconds in usual]
-    return {Cause.COMPUTE: speeds, Cause.UNEVEN_BATCHES: batches, Cause.UNEVEN_STAGES: heavy}, ideal
+    return {
+        FindingCause.COMPUTE: speeds,
+        FindingCause.UNEVEN_BATCHES: batches,
+        FindingCause.UNEVEN_STAGES: heavy,
+    }, ideal
 
 
 def _shares_of_delay(late: list[float]) -> list[float]:
@@ -118,7 +124,7 @@ def _shares_of_delay(late: list[float]) -> list[float]:
     return shares
 
 
-def _by_cause(costs: list[float], excess: Mapping[Cause, list[float]]) -> dict[Cause, list[float]]:
+def _by_cause(costs: list[float], excess: Mapping[FindingCause, list[float]]) -> dict[FindingCause, list[float]]:
     """Divide each worker's cost among the causes that made it late, in proportion to their excess."""
     lost = {cause: [0.0] * len(costs) for cause in excess}
     for index, (cost, values) in enumerate(zip(costs, zip(*excess.values(), strict=True), strict=True)):
@@ -133,11 +139,11 @@ def _by_cause(costs: list[float], excess: Mapping[Cause, list[float]]) -> dict[C
 class Losses:
     """The sum of many steps' `StepLosses`. The lists are indexed by rank."""
 
-    excess: dict[Cause, list[float]]
-    squares: dict[Cause, list[float]]  # Of the excess, to tell a slow worker from chance.
-    lost: dict[Cause, list[float]]
-    freezes: dict[Cause, list[float]]  # Numbers of steps.
-    shared: Counter[Cause] = field(default_factory=Counter)
+    excess: dict[FindingCause, list[float]]
+    squares: dict[FindingCause, list[float]]  # Of the excess, to tell a slow worker from chance.
+    lost: dict[FindingCause, list[float]]
+    freezes: dict[FindingCause, list[float]]  # Numbers of steps.
+    shared: Counter[FindingCause] = field(default_factory=Counter)
     compute: float = 0.0  # The ideal compute time.
     seconds: float = 0.0
     steps: int = 0
@@ -163,7 +169,7 @@ class Losses:
                     if cost >= FREEZE * step.seconds:
                         self.freezes[cause][worker] += 1
         self.shared.update(step.shared)
-        self.compute += step.routine[Cause.COMPUTE]
+        self.compute += step.routine[FindingCause.COMPUTE]
         self.seconds += step.seconds
         self.steps += 1
         self.periodic += step.periodic
@@ -184,6 +190,6 @@ class Losses:
         excess, squares, lost, freezes = ({cause: own.copy() for cause, own in each.items()} for each in self.tables())
         return replace(self, excess=excess, squares=squares, lost=lost, freezes=freezes, shared=self.shared.copy())
 
-    def tables(self) -> tuple[dict[Cause, list[float]], ...]:
+    def tables(self) -> tuple[dict[FindingCause, list[float]], ...]:
         """Return the sums that each worker has."""
         return self.excess, self.squares, self.lost, self.freezes

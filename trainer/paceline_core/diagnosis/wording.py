@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from paceline_core.diagnosis import account, remedies, samples
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Cause, Finding
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause
 from paceline_core.diagnosis.losses import Kind, Loss, Period
 from paceline_core.diagnosis.measurements import Phase, WorkerFacts, reporting
 from paceline_core.diagnosis.remedies import FREE_CPU, Seen
@@ -17,26 +17,26 @@ CLOCK_SHARE = 0.25  # A GPU's lower clock is evidence if it explains this share 
 NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
 NAMED_COST = 0.03  # and this share of the step.
 
-PARTS: dict[Cause | Kind, str] = {
-    Cause.COMPUTE: "compute",
-    Cause.DATA: "data loading",
-    Cause.SEND: "sending and receiving",
-    Cause.GARBAGE_COLLECTION: "garbage collection",
-    Cause.BETWEEN_STEPS: "the script's work between steps",
-    Cause.SCRIPT: "the script's own code",
-    Cause.COMMUNICATION: "the exchange of gradients",
-    Cause.SERVER: "the slowest server's work",
+PARTS: dict[FindingCause | Kind, str] = {
+    FindingCause.COMPUTE: "compute",
+    FindingCause.DATA: "data loading",
+    FindingCause.SEND: "sending and receiving",
+    FindingCause.GARBAGE_COLLECTION: "garbage collection",
+    FindingCause.BETWEEN_STEPS: "the script's work between steps",
+    FindingCause.SCRIPT: "the script's own code",
+    FindingCause.COMMUNICATION: "the exchange of gradients",
+    FindingCause.SERVER: "the slowest server's work",
     Kind.COLLECTIVES: "waiting in the script's own collectives",
     Kind.SHARDS: "gathering and reducing the model's shards",
 }
 GROWN_PHASES: dict[Phase | None, str] = {Phase.BACKWARD: "the backward pass", Phase.UPDATE: "the optimizer"}
-OF_NOBODY: dict[Cause | Kind, str] = {
-    Cause.UNEVEN_BATCHES: "whoever has the largest input is last, by {} per step",
-    Cause.UNEVEN_STAGES: "one pipeline stage after another is last, by {} per step",
-    Cause.GARBAGE_COLLECTION: "Python's garbage collector holds up the workers for {} per step",
-    Cause.BETWEEN_STEPS: "the script's work between steps takes {} per step on average",
-    Cause.SCRIPT: "the script's own code takes {} per step",
-    Cause.UNKNOWN: "one worker after another is last, by {} per step",
+OF_NOBODY: dict[FindingCause | Kind, str] = {
+    FindingCause.UNEVEN_BATCHES: "whoever has the largest input is last, by {} per step",
+    FindingCause.UNEVEN_STAGES: "one pipeline stage after another is last, by {} per step",
+    FindingCause.GARBAGE_COLLECTION: "Python's garbage collector holds up the workers for {} per step",
+    FindingCause.BETWEEN_STEPS: "the script's work between steps takes {} per step on average",
+    FindingCause.SCRIPT: "the script's own code takes {} per step",
+    FindingCause.UNKNOWN: "one worker after another is last, by {} per step",
     Kind.ANOMALY_DETECTION: (
         "autograd's anomaly detection takes {} per step, plus checks in the backward pass that often cost much more"
     ),
@@ -65,7 +65,7 @@ def finding(loss: Loss, period: Period) -> Finding:
     evidence = evidence if len(facts) > 1 else evidence.replace("holds up all workers for", "takes")
     seen = Seen(replace(loss, kind=kind), min(1.0, per_step / step), step, line, own)
     advice, gain = remedies.advice(seen)
-    if loss.cause is Cause.DATA and not advice:
+    if loss.cause is FindingCause.DATA and not advice:
         evidence += _of_loader(seen)
     if line is not None:
         share = min(seen.cost, seconds / step)
@@ -79,7 +79,7 @@ def finding(loss: Loss, period: Period) -> Finding:
         seen.cost,
         evidence,
         advice,
-        stage=own.stage if loss.gaps and loss.cause is Cause.UNEVEN_STAGES else None,
+        stage=own.stage if loss.gaps and loss.cause is FindingCause.UNEVEN_STAGES else None,
         since_step=loss.slowdown.step if loss.slowdown else None,
         location=line.location if line else None,
         worst=worst,
@@ -118,16 +118,16 @@ def _of_workers(
 ) -> tuple[str, Kind | None]:
     cause = loss.cause
     gap = statistics.fmean(loss.gaps.values())
-    if cause is Cause.UNEVEN_STAGES:
+    if cause is FindingCause.UNEVEN_STAGES:
         longer = duration(max(loss.gaps.values()))
         return f"pipeline stage {worst.stage} computes {longer} longer per step than the others", None
     evidence = f"{PARTS[cause]} takes {duration(gap)} longer per step than on the other workers"
-    if cause is Cause.COMPUTE and losses.compute > 0:
+    if cause is FindingCause.COMPUTE and losses.compute > 0:
         evidence += f" ({1 + gap * losses.steps / losses.compute:.1f} times as long)"
     if cause in MACHINE_CAUSES and worst.is_throttled:
         throttled = f"the CPU limit throttles it in {worst.throttled:.0%} of the scheduler's periods"
         return f"{evidence}, and {throttled}", None
-    if cause is not Cause.COMPUTE:
+    if cause is not FindingCause.COMPUTE:
         return evidence, None
     clocks = [each.gpu_clock for rank, each in enumerate(facts) if each.gpu_clock and rank not in loss.gaps]
     if held := _held_clock(worst, clocks, gap * losses.steps / losses.compute if losses.compute > 0 else 0.0):
@@ -163,9 +163,9 @@ def _of_nobody(loss: Loss, per_step: float, facts: WorkerFacts) -> str:
             f"{cpu.waiting:.0%} of the time"
         )
     part = PARTS.get(subject, "")
-    if subject is Cause.SERVER and facts.slowest_server is not None:
+    if subject is FindingCause.SERVER and facts.slowest_server is not None:
         part = f"the work of ps-{facts.slowest_server}, the slowest server,"
-    if subject is Cause.COMMUNICATION and facts.blind_spot:
+    if subject is FindingCause.COMMUNICATION and facts.blind_spot:
         part = "waiting for one another"
     if part and (slowdown := loss.slowdown) is not None:
         part = part if slowdown.cause is loss.cause else PARTS[slowdown.cause]
@@ -177,7 +177,7 @@ def _of_nobody(loss: Loss, per_step: float, facts: WorkerFacts) -> str:
     if subject not in OF_NOBODY:
         return f"{part} holds up all workers for {duration(per_step)} per step"
     evidence = OF_NOBODY[subject].format(duration(per_step), script=facts.script)
-    if subject is not Cause.UNKNOWN:
+    if subject is not FindingCause.UNKNOWN:
         return evidence
     if facts.blind_spot:
         return f"the workers' own work differs by {duration(per_step)} per step, but none is named: {facts.blind_spot}"

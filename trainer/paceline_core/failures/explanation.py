@@ -7,7 +7,7 @@ from dataclasses import replace
 from paceline_core.diagnosis import memory
 from paceline_core.failures.hangs import Waits, grouped, minority
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Cause, End, Explanation, Idle
+from paceline_core.failures.states import Explanation, FailureCause, Idle, ProcessEnd
 from paceline_core.reporting.number_ranges import worker_names
 
 LISTED = 3  # Nodes, or groups of workers, in a message.
@@ -47,14 +47,20 @@ class _Job:
 
     def crash(self, failed: Sequence[Process]) -> Explanation:
         first = failed[0]
-        end = first.end or End()
+        end = first.end or ProcessEnd()
         same = [each for each in failed if _signature(each) == _signature(first)]
         how = f"failed with {end.error}" if end.error else describe_exit(end.code)
         text = (first.report or f"{_names([first])} {how}") + self._context([first], end.line)
-        cause = Cause.EXCEPTION if end.error else Cause.EXIT if 0 < (end.code or 0) <= 128 else Cause.SIGNAL
+        cause = (
+            FailureCause.EXCEPTION
+            if end.error
+            else FailureCause.EXIT
+            if 0 < (end.code or 0) <= 128
+            else FailureCause.SIGNAL
+        )
         is_killed = end.lost_loader or (end.code in KILLED and not end.error)
         if end.lacked or (is_killed and first.memory and first.memory.growing(on_device=False)):
-            cause = Cause.OUT_OF_MEMORY
+            cause = FailureCause.OUT_OF_MEMORY
             text += f": {memory.after_kill(first.memory, end.lacked == 'device')}"
         elif is_killed and first.memory is not None:
             text += f", possibly for lack of memory: {memory.after_kill(first.memory)}"
@@ -83,15 +89,15 @@ class _Job:
         )
         text += "; every worker must make the same number of steps and collectives"
         if 2 * len(waits.finished) > len(self._workers):
-            return self._blaming(Cause.MISMATCH, text, left)
-        return self._blaming(Cause.EXIT, text, waits.finished)
+            return self._blaming(FailureCause.MISMATCH, text, left)
+        return self._blaming(FailureCause.EXIT, text, waits.finished)
 
     def vanished(self) -> Explanation | None:
         """Name the processes that ended without an exception, and were not seen waiting."""
         unseen = [each for each in self._processes if each.position is None and each.end is not None]
         if aborted := [each for each in unseen if each.has_failed]:
             return self.crash(aborted)
-        gone = [each for each in unseen if each.end == End()]
+        gone = [each for each in unseen if each.end == ProcessEnd()]
         if len(gone) != 1 or not self._waits.waiting:  # Among several, the launcher may have stopped any.
             return None
         return self.crash(gone)
@@ -124,7 +130,7 @@ class _Job:
         unseen = [each for each in self._workers if each.position is None and not each.has_finished]
         if unseen and not (failed and failed[0].report):
             known.append(f"nothing is known about what {_names(unseen)} did last{self._where(unseen)}")
-        return Explanation(Cause.UNKNOWN, "; ".join(known) or "no worker has reported a failure")
+        return Explanation(FailureCause.UNKNOWN, "; ".join(known) or "no worker has reported a failure")
 
     def _hanging(self, stuck: Sequence[Process]) -> Explanation:
         positions = [self._waits.positions[each] for each in stuck]
@@ -134,11 +140,11 @@ class _Job:
         text += self._where(stuck)
         if waiting := self._waits.waiting - set(stuck):
             text += f", while {self._waiters(waiting)}"
-        return self._blaming(Cause.HANG, text, stuck)
+        return self._blaming(FailureCause.HANG, text, stuck)
 
     def _differ(self, clauses: Sequence[str], culprits: Sequence[Process]) -> Explanation:
         text = f"{', '.join(clauses[:-1][: LISTED - 1])}, while {clauses[-1]}"
-        return self._blaming(Cause.MISMATCH, f"{text}; collectives that differ cannot make progress", culprits)
+        return self._blaming(FailureCause.MISMATCH, f"{text}; collectives that differ cannot make progress", culprits)
 
     def _waiters(self, workers: Collection[Process]) -> str:
         places = {(at.call, at.line) for at in map(self._waits.positions.__getitem__, workers)}
@@ -158,7 +164,12 @@ class _Job:
         return f" ({', '.join(parts)})" if parts else ""
 
     def _blaming(
-        self, cause: Cause, text: str, culprits: Sequence[Process], line: str = "", unclear: Sequence[Process] = ()
+        self,
+        cause: FailureCause,
+        text: str,
+        culprits: Sequence[Process],
+        line: str = "",
+        unclear: Sequence[Process] = (),
     ) -> Explanation:
         if not culprits:
             return Explanation(cause, text)
@@ -169,7 +180,7 @@ class _Job:
 
 
 def _signature(process: Process) -> object:
-    end = process.end or End()
+    end = process.end or ProcessEnd()
     return process.rank is None, end.error or end.code, end.line, end.lacked
 
 

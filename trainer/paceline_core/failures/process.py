@@ -4,7 +4,7 @@ import signal
 from dataclasses import dataclass
 
 from paceline_core.diagnosis.memory import MemoryStatus
-from paceline_core.failures.states import End, Idle, Traffic
+from paceline_core.failures.states import Idle, ProcessEnd, Traffic
 
 
 @dataclass(frozen=True, eq=False)
@@ -15,7 +15,7 @@ class Process:
     node: str | None = None
     step: int | None = None
     idle: Idle | None = None
-    end: End | None = None
+    end: ProcessEnd | None = None
     memory: MemoryStatus | None = None
     report: str = ""  # A sentence about its end that names it, where the exception's text may be shown.
 
@@ -32,7 +32,7 @@ class Process:
     @property
     def may_be_victim(self) -> bool:
         """Return True if it lost a peer, or was aborted, as NCCL's watchdog does to a worker that waits."""
-        end = self.end or End()
+        end = self.end or ProcessEnd()
         return end.is_victim or (not end.error and end.code in (-signal.SIGABRT, 128 + signal.SIGABRT))
 
     @property

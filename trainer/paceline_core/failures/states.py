@@ -1,20 +1,19 @@
 """The evidence about a failure, and the conclusion. These types are stored, so a new field needs a default."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta
-
-from paceline_core.bounds import Count, Ranks
+from paceline_core import lazy_bounds as bounds
 
 MAX_GROUPS = 256
 MAX_RECENT = 32
 TEXT_LENGTH = 200
-Text = Annotated[str, Meta(max_length=TEXT_LENGTH)]
 
 
-class Cause(StrEnum):
+class FailureCause(StrEnum):
     """A kind of failure."""
 
     EXCEPTION = auto()
@@ -29,19 +28,19 @@ class Cause(StrEnum):
 class Collective(NamedTuple):
     """One collective. All members of its group must have the same `operation`, such as `all_reduce of 8 Float`."""
 
-    group: Text
-    number: Count
-    operation: Text
+    group: bounds.Text
+    number: bounds.Count
+    operation: bounds.Text
 
 
 @dataclass(frozen=True)
 class Traffic:
     """The collectives of one worker. A group has the same key on all of its members."""
 
-    issued: Annotated[dict[Text, Count], Meta(max_length=MAX_GROUPS)]
+    issued: Annotated[dict[bounds.Text, bounds.Count], bounds.Meta(max_length=MAX_GROUPS)]
     # Only the flight recorder knows the rest: the groups with unfinished collectives, and "" for messages to peers.
-    unfinished: Annotated[tuple[Text, ...], Meta(max_length=MAX_GROUPS + 1)] | None = None
-    recent: Annotated[tuple[Collective, ...], Meta(max_length=MAX_RECENT)] = ()
+    unfinished: Annotated[tuple[bounds.Text, ...], bounds.Meta(max_length=MAX_GROUPS + 1)] | None = None
+    recent: Annotated[tuple[Collective, ...], bounds.Meta(max_length=MAX_RECENT)] = ()
 
 
 @dataclass(frozen=True)
@@ -57,16 +56,16 @@ class Idle:
 
 
 @dataclass(frozen=True)
-class End:
+class ProcessEnd:
     """The end of a process."""
 
     code: int | None = None  # Negative for a signal, and None if it is not known.
-    error: Text = ""  # The type of its exception.
-    line: Text = ""
-    call: Text = ""
+    error: bounds.Text = ""  # The type of its exception.
+    line: bounds.Text = ""
+    call: bounds.Text = ""
     is_victim: bool = False  # Its error says that it lost a peer, or waited too long for one.
     is_stopped: bool = False  # Its launcher or scheduler ended it.
-    lacked: Text = ""  # The memory that it is known to have run out of: "host" or "device".
+    lacked: bounds.Text = ""  # The memory that it is known to have run out of: "host" or "device".
     lost_loader: bool = False  # A process of its DataLoader was killed.
     traffic: Traffic | None = None
 
@@ -75,10 +74,10 @@ class End:
 class Explanation:
     """The conclusion about a crash or a hang."""
 
-    cause: str  # A Cause, unless a newer trainer reported it.
+    cause: str  # A FailureCause, unless a newer trainer reported it.
     message: str
-    workers: Ranks = ()  # At fault. It is empty if the evidence does not decide, or if a server is at fault.
-    victims: Ranks = ()
+    workers: bounds.Ranks = ()  # At fault. It is empty if the evidence does not decide, or if a server is at fault.
+    victims: bounds.Ranks = ()
     nodes: tuple[str, ...] = ()
-    step: Count | None = None  # The last one that the first of them is known to have finished.
+    step: bounds.Count | None = None  # The last one that the first of them is known to have finished.
     line: str | None = None

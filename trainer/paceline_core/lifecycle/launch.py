@@ -30,43 +30,6 @@ class Role(StrEnum):
     WORKER = "worker"
 
 
-class Slowed(StrEnum):
-    """The part of a worker's step that is slowed down."""
-
-    COMPUTE = "compute"
-    DATA = "data"
-    SEND = "send"
-
-
-@dataclass(frozen=True)
-class Slowdown:
-    """An injected straggler: one part of each step is extended by `seconds`, or to `factor` times the compute time."""
-
-    seconds: float = 0.0
-    factor: float = 1.0
-    part: Slowed = Slowed.COMPUTE
-
-    @classmethod
-    def parse(cls, text: str) -> "Slowdown":
-        """Parse `30ms`, `0.5s` or `10x`, optionally with a part as in `send:30ms`. Raises ValueError otherwise."""
-        name, colon, amount = text.rpartition(":")
-        part = Slowed(name) if name in list(Slowed) else Slowed.COMPUTE
-        if name == part or not colon:
-            for suffix, unit in (("ms", 1e-3), ("s", 1.0)):
-                if amount.endswith(suffix) and _is_number(amount.removesuffix(suffix)):
-                    return cls(seconds=float(amount.removesuffix(suffix)) * unit, part=part)
-            if amount.endswith("x") and _is_number(amount[:-1]) and float(amount[:-1]) >= 1:
-                return cls(factor=float(amount[:-1]), part=part)
-        raise ValueError(
-            f"{text!r} is not a slowdown: use a delay per step (30ms, 0.5s) or a factor (10x), with the prefix data: "
-            "or send: to slow that phase instead of compute"
-        )
-
-
-def _is_number(text: str) -> bool:
-    return text.replace(".", "", 1).isdigit()
-
-
 @dataclass(frozen=True)
 class Launch:
     """The launch settings of one process. Addresses are `host:port`, or `fd:N` for an inherited listening socket."""
@@ -82,7 +45,7 @@ class Launch:
     replaced: bool = False  # Lost workers are replaced.
     in_place: bool = False  # This coordinator replaces a lost one, whose workers are still running.
     listen: str = "127.0.0.1:0"  # The address at which a server accepts workers.
-    metrics: str = "127.0.0.1:0"  # Serves /metrics and /trace, and also /status on server 0 or the coordinator.
+    metrics: str = "127.0.0.1:0"  # Serves /metrics and /trace, and also /status on the control server.
     tls: str | None = None  # Folder with this process's ca.pem, cert.pem and key.pem; None with transport Insecure.
     output: str | None = None  # Folder for the weights, the arrival log and the step log.
     report: str | None = None  # Without `output`: a folder for the status and recent steps, which the pod saves.
@@ -108,10 +71,15 @@ class Launch:
         return f"{self.role}-{self.ordinal}"
 
     @property
-    def first_server(self) -> str:
-        """Return the name of shard 0 or the coordinator."""
+    def control_server(self) -> str:
+        """Return the name of the control server: parameter server 0, or the coordinator of a ring."""
         role, ordinal = replicas(self.spec)[0]
         return f"{role}-{ordinal}"
+
+    @property
+    def is_control_server(self) -> bool:
+        """Return True if this process runs the control services."""
+        return self.role is not Role.WORKER and self.ordinal == 0
 
     @cached_property
     def world_size(self) -> int:
@@ -136,7 +104,7 @@ class Launch:
 
     @property
     def return_limit(self) -> float:
-        """Return a worker's timeout for reconnecting to shard 0 or the coordinator."""
+        """Return a worker's timeout for reconnecting to the control server."""
         return self.start_limit if self.spec.replaces_coordinator else self.timeouts.reconnect
 
     @property

@@ -43,11 +43,14 @@ class Metric:
 def level(spec: TrainingSpec) -> Level:
     """Return the effective level: the configured one or, for Auto, the most detailed one that fits the world size."""
     configured = spec.observability.level
-    if configured is not Level.AUTO:
-        return configured
-    if spec.world_size <= DETAILED_WORKERS:
+    return fitting_level(spec.world_size) if configured is Level.AUTO else configured
+
+
+def fitting_level(world_size: int) -> Level:
+    """Return the most detailed level that fits this many workers."""
+    if world_size <= DETAILED_WORKERS:
         return Level.DETAILED
-    return Level.STANDARD if spec.world_size <= STANDARD_WORKERS else Level.AGGREGATED
+    return Level.STANDARD if world_size <= STANDARD_WORKERS else Level.AGGREGATED
 
 
 def why(spec: TrainingSpec) -> str:

@@ -17,6 +17,7 @@ from paceline.doctor import machine
 from paceline.doctor.findings import Finding, Result, merged, table
 from paceline.training.worker.gpu_driver import Driver
 from paceline_core.lifecycle.launch import Role
+from paceline_core.status import Verdict
 from tests.support import simulated_device
 from tests.support.inprocess import launch
 from tests.support.runs import command, environment, manifest, write
@@ -163,7 +164,7 @@ def test_local_runs_in_a_pod_get_two_of_its_gpus(pod: str, is_shared: bool, visi
     assert variables.get("CUDA_VISIBLE_DEVICES") == visible
 
 
-@pytest.mark.parametrize("named", [None, {"worker": 0}])
+@pytest.mark.parametrize("named", [None, Verdict(0, 1.0, 0.1)])
 def test_wrong_straggler_verdict_fails_the_check(named: Any) -> None:
     assert local_runs.check_straggler("mode", named).result is Result.FAILED
 

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from paceline.cli.resume_check.command import checkpoint_step
-from paceline.cli.resume_check.comparison import Baseline, Cause, different_end, first_different_step
+from paceline.cli.resume_check.comparison import Baseline, DifferingPart, different_end, first_different_step
 from paceline.cli.resume_check.trials import Trial, Trials
 from paceline.training.recovery.check_files import CheckPlan, KeptValue, StepRecord
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -29,10 +29,14 @@ def records(steps=10, since=0, **changes):
 @pytest.mark.parametrize(
     ("changes", "cause", "text"),
     [
-        ({"learning_rates": "1", "weights": ""}, Cause.LEARNING_RATE, "worker-1's learning rate is 1 instead of 0.1"),
-        ({"inputs": 0, "weights": ""}, Cause.BATCH, "worker-1 trains on another batch"),
-        ({"other_modules": (1,), "inputs": 0, "weights": ""}, Cause.OTHER_MODULE, "not distributed"),
-        ({"weights": ""}, Cause.WEIGHTS, "the weights differ"),
+        (
+            {"learning_rates": "1", "weights": ""},
+            DifferingPart.LEARNING_RATE,
+            "worker-1's learning rate is 1 instead of 0.1",
+        ),
+        ({"inputs": 0, "weights": ""}, DifferingPart.BATCH, "worker-1 trains on another batch"),
+        ({"other_modules": (1,), "inputs": 0, "weights": ""}, DifferingPart.OTHER_MODULE, "not distributed"),
+        ({"weights": ""}, DifferingPart.WEIGHTS, "the weights differ"),
     ],
 )
 def test_first_differing_step_is_named(changes, cause, text):
@@ -46,14 +50,14 @@ def test_first_differing_step_is_named(changes, cause, text):
     ("kind", "again", "resumed", "cause"),
     [
         ("state", {"a": "1"}, {"a": "1"}, None),
-        ("state", {"a": "1"}, {"a": "2"}, Cause.STATE),
-        ("state", {"a": "1"}, {}, Cause.STATE),
-        ("report", {"a": "1"}, {"a": "2"}, Cause.REPORT),
+        ("state", {"a": "1"}, {"a": "2"}, DifferingPart.STATE),
+        ("state", {"a": "1"}, {}, DifferingPart.STATE),
+        ("report", {"a": "1"}, {"a": "2"}, DifferingPart.REPORT),
         ("report", {"a": "1"}, {}, None),
         ("report", {"a": "2"}, {"a": "3"}, None),
-        ("file", {"a": "1"}, {"a": "2"}, Cause.FILE),
-        ("file", {"a": "1"}, {}, Cause.FILE),
-        ("file", {"a": "1"}, {"a": "1", "b": "1"}, Cause.FILE),
+        ("file", {"a": "1"}, {"a": "2"}, DifferingPart.FILE),
+        ("file", {"a": "1"}, {}, DifferingPart.FILE),
+        ("file", {"a": "1"}, {"a": "1", "b": "1"}, DifferingPart.FILE),
         ("file", {"b": "1"}, {"c": "1"}, None),
     ],
 )
@@ -75,7 +79,12 @@ def test_replayed_steps_and_dry_runs_are_not_differences():
 
 @pytest.mark.parametrize(
     ("steps", "has_same_weights", "cause"),
-    [(9, False, Cause.STEPS), (11, False, Cause.STEPS), (10, False, Cause.FINAL_WEIGHTS), (10, True, None)],
+    [
+        (9, False, DifferingPart.STEPS),
+        (11, False, DifferingPart.STEPS),
+        (10, False, DifferingPart.FINAL_WEIGHTS),
+        (10, True, None),
+    ],
 )
 def test_step_counts_and_final_weights_are_compared(steps, has_same_weights, cause):
     difference = different_end(records(), records(steps), has_same_weights)

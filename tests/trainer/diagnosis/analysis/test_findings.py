@@ -17,9 +17,9 @@ from paceline.diagnosis.probe import collector_pauses, failure, machine_state
 from paceline.diagnosis.probe.phase_clock import Step
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.step_load import elements_in, samples_in
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.backends.parameter_server.client.exchange import Exchange
 from paceline.training.control import status
 from paceline.training.control.plane import ControlPlane
@@ -206,23 +206,6 @@ def test_absurd_measurements_keep_the_findings_finite(value):
             numbers = {"between": value, "paused": {"data": value}, "server": value, "size": worker * 2**61}
             plane.statistics.report(worker, [a_row(step, {"data": value * (worker == 1)}, **numbers)], {})
     assert json.dumps(served_status(plane)["overall_findings"], allow_nan=False)
-
-
-@pytest.mark.parametrize(
-    ("own", "folder", "periods", "expected"),
-    [
-        ("0::/", ".", 50, (50, 40)),
-        ("0::/pods/a", "pods/a", 50, (50, 40)),
-        ("5:memory:/pods/a\n4:cpu,cpuacct:/pods/a\n0::/", "cpu,cpuacct", 50, (50, 40)),
-        ("0::/", ".", 0, None),
-        ("4:cpuset:/", "cpuset", 50, None),
-    ],
-)
-def test_throttling_is_read_from_either_version_of_cgroups(tmp_path, own, folder, periods, expected):
-    (tmp_path / folder).mkdir(parents=True, exist_ok=True)
-    (tmp_path / folder / "cpu.stat").write_text(f"usage_usec 7\nnr_periods {periods}\nnr_throttled 40\n")
-    (tmp_path / "own").write_text(own)
-    assert machine_state.cpu_periods(tmp_path, tmp_path / "own") == expected
 
 
 def test_gpu_clock_and_its_limits_come_from_nvml(monkeypatch):

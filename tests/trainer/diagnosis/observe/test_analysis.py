@@ -38,7 +38,7 @@ def test_first_machine_analyzes_all_ranks_and_each_exports_its_own(tmp_path, cap
     write_ranks(tmp_path, FIRST, [0, 1], 4, slow=3)
     write_ranks(tmp_path, SECOND, [2, 3], 4, slow=3)
     first, second = analysis(tmp_path), analysis(tmp_path, SECOND)
-    assert named(first.finish(0)) == [([3], 7, 0.4)]
+    assert named(first.finish(0).to_json()) == [([3], 7, 0.4)]
     assert second.finish(0) is None
     pages = [generate_latest(each.metrics).decode() for each in (first, second)]
     latency = 'paceline_worker_gradient_latency_seconds_count{training="job",worker="3"} 30.0'
@@ -52,7 +52,7 @@ def test_first_machine_analyzes_all_ranks_and_each_exports_its_own(tmp_path, cap
 
 def test_machine_without_a_shared_folder_reports_on_its_own_ranks(tmp_path, capsys):
     write_ranks(tmp_path, FIRST, [70, 71], 1000, slow=71)
-    assert named(analysis(tmp_path).finish(0)) == [([71], 7, 0.4)]
+    assert named(analysis(tmp_path).finish(0).to_json()) == [([71], 7, 0.4)]
     assert "no measurements of workers 0-69,72-999, so this covers 2 of 1000 ranks" in top(tmp_path, capsys)["message"]
     assert [view["worker"] for view in json.loads(next(tmp_path.rglob("code.json")).read_text())["views"]] == [71, None]
 
@@ -64,7 +64,7 @@ def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys
     assert top(tmp_path, capsys)["phase"] == "Starting"
     assert not (tmp_path / "result.json").exists()
     write_ranks(tmp_path, FIRST, [0, 1], 2, previous=1)
-    result = analysis(tmp_path).finish(0)
+    result = analysis(tmp_path).finish(0).to_json()
     assert (result["observed_attempt"], result["version"], result["findings"]) == (2, 30, [])
     assert top(tmp_path / f"attempts/1/analysis-{SECOND}", capsys)["phase"] == "Failed"
 
@@ -72,7 +72,7 @@ def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys
 def test_evaluation_after_the_training_leaves_its_findings(tmp_path, capsys):
     write_ranks(tmp_path, FIRST, [0, 1], 2, slow=1)
     rank_logs.LogWriter(tmp_path, 1, rank_logs.LogName(0, 1, FIRST)).append([Record(is_last=True)])
-    assert named(analysis(tmp_path).finish(0)) == [([1], 7, 0.4)]
+    assert named(analysis(tmp_path).finish(0).to_json()) == [([1], 7, 0.4)]
     assert top(tmp_path, capsys)["phase"] == "Succeeded"
 
 
@@ -82,7 +82,7 @@ def test_processes_without_a_group_share_an_attempt_while_one_runs(tmp_path, mon
         writer = rank_logs.LogWriter(tmp_path, *rank_logs.join_others(tmp_path, FIRST))
         writer.append([record(rank, range(1, 31 + rank)), Record(is_last=True)])
         following.poll(time.monotonic())
-    result = following.finish(0)
+    result = following.finish(0).to_json()
     assert (result["observed_attempt"], result["applied_updates"], len(result["warnings"])) == (1, 93, 1)
     assert main(["report", str(tmp_path), "-o", str(tmp_path / "report.html")]) == 0
     monkeypatch.setattr(rank_logs, "_is_running", lambda _: False)
@@ -113,7 +113,7 @@ def test_truncated_or_foreign_file_is_named(tmp_path, damage, message):
     following = analysis(tmp_path)
     following.poll(time.monotonic())
     damage(tmp_path / f"attempts/1/rank-1-of-2.{FIRST}.0.jsonl")
-    result = following.finish(1)
+    result = following.finish(1).to_json()
     assert message in " ".join(result["warnings"])
     assert named(result) == [([1], 7, 0.4)]
 
@@ -135,7 +135,7 @@ def test_log_keeps_two_segments(tmp_path, monkeypatch, keeps_up):
         if keeps_up:
             following.poll(time.monotonic())
     writer.append([Record(is_last=True)])
-    result = following.finish(0)
+    result = following.finish(0).to_json()
     assert len(list(tmp_path.glob("attempts/1/*.jsonl"))) == 2
     assert result["version"] == 100
     assert (result["workers"][0]["applied"] == 100) == (not result["warnings"]) == keeps_up

@@ -14,11 +14,11 @@ from paceline.cli import main
 from paceline.diagnosis.observe import analysis as analysis_module
 from paceline.diagnosis.observe.rank_logs import Record
 from paceline.diagnosis.stalls.idle_report import IdleReport
-from paceline_core.failures.states import End
+from paceline_core.failures.states import ProcessEnd
 from tests.support.observed_jobs import TORCHRUN, record, result, script, start, write_ranks
 from tests.trainer.observe.test_analysis import FIRST, SECOND, analysis, top
 
-LOST = Record(is_last=True, end=End(1, "RuntimeError", is_victim=True))
+LOST = Record(is_last=True, end=ProcessEnd(1, "RuntimeError", is_victim=True))
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def test_failure_is_no_interruption_although_the_scheduler_stops_the_others(tmp_
     write_ranks(tmp_path, FIRST, [0], 2, ends=False)
     write_ranks(tmp_path, SECOND, [1], 2, ends=False)
     analysis(tmp_path, SECOND).finish(137)
-    outcome = analysis(tmp_path).finish(143, signal.SIGTERM)
+    outcome = analysis(tmp_path).finish(143, signal.SIGTERM).to_json()
     assert (outcome["result"], outcome["explanation"]["workers"]) == ("Failed", (1,))
 
 
@@ -64,7 +64,7 @@ def test_silent_node_is_named_also_after_its_victims_time_out(tmp_path, capsys):
         for writer in writers:
             writer.append([last])
         following.poll(now)
-    found = following.finish(1)["explanation"]
+    found = following.finish(1).to_json()["explanation"]
     assert (found["cause"], found["workers"], found["nodes"]) == ("hang", (2, 3), ("node-1",))
     assert "is over" not in capsys.readouterr().err
 
@@ -87,7 +87,7 @@ def test_passing_errors_of_the_folder_lose_nothing_and_are_no_hang(tmp_path, mon
     with monkeypatch.context() as patch:
         patch.setattr(bounded_reading, "open_regular", fail)
         following.poll(1001)
-    assert following.finish(0)["workers"][0]["applied"] == 33
+    assert following.finish(0).to_json()["workers"][0]["applied"] == 33
 
 
 @pytest.mark.slow

@@ -211,10 +211,10 @@ import types
 from torch.distributed._functional_collectives import all_reduce
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.script_hooks import ScriptHooks
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.wait_time import Waiting
 join()
-telemetry, steps = WorkerTelemetry.on(MachineState(""), (), False), []
+telemetry, steps = Probe.on(MachineState(""), (), False), []
 ScriptHooks(telemetry, types.SimpleNamespace(
     started=lambda _, observer: Waiting(observer),
     step_begins=lambda *_: None,

@@ -8,12 +8,12 @@ from torch.utils.data import DataLoader
 from paceline.diagnosis.probe.loader_samples import LoaderState
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.probe import Probe
 
 
 @pytest.fixture
 def telemetry():
-    return WorkerTelemetry.on(MachineState(""), (), samples_stacks=False)
+    return Probe.on(MachineState(""), (), samples_stacks=False)
 
 
 def step_ends(order, is_alone=True, communicates=False):

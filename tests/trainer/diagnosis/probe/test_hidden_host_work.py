@@ -23,11 +23,10 @@ from tests.support import simulated_device
 # The seconds are on the virtual clock, and so large that real time does not matter.
 SCRIPT = """
 import gc, json, time, torch
-from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.probe.injected_delay import InjectedDelay
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep, StepMetrics, StepRow
+from paceline.diagnosis.probe.step_rows import LastStep, StepReports, StepRow
 torch.sim.skip_waits()
 gc.freeze()
 gc.disable()
@@ -51,7 +50,7 @@ def collect(loss, units=0, generation=2):
 
 model, x, clock = Model(2, 2).to("sim"), torch.ones(2, device="sim"), PhaseClock()
 Observer(model, x.device, clock, InjectedDelay(""))
-recorder = StepMetrics(metrics.of_worker("test", 0, metrics.DETAILED), x.device, 0)
+recorder = StepReports(x.device)
 
 def step(units, line):
     clock.end_step()

@@ -16,15 +16,15 @@ from paceline.diagnosis.analysis.worker_memory import WorkerMemory
 from paceline.diagnosis.observe.analysis import Analysis
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.probe.memory_watch import MemoryWatch
-from paceline.diagnosis.records.reported_step import ReportedWorker
 from paceline.diagnosis.telemetry import metrics
+from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.memory import Growth, MemoryStatus
 from paceline_core.spec import Level
 from tests.support.observed_jobs import record, write_ranks
 
 CPU = torch.device("cpu")
 SIZE = 64 << 20
-LEAKING = ReportedWorker(memory=MemoryStatus(5000, growth=(Growth("process", 50_000, 600, True),)))
+LEAKING = WorkerFacts(memory=MemoryStatus(5000, growth=(Growth("process", 50_000, 600, True),)))
 V2 = {"job/memory.max": 900, "job/memory.current": 800, "job/memory.stat": "active_file 100\ninactive_file 200"}
 V1 = {
     "memory/memory.limit_in_bytes": 900,
@@ -70,9 +70,9 @@ def test_loaders_count_only_the_pages_that_they_copy(tmp_path: Path, kind: str) 
 def test_workers_that_leak_together_get_one_warning_and_one_series(caplog: pytest.LogCaptureFixture) -> None:
     instruments = metrics.of_server("t", 0, Level.AGGREGATED)
     memory = WorkerMemory(instruments)
-    for report, series in [(LEAKING, 1), (LEAKING, 1), (ReportedWorker(memory=MemoryStatus()), 0)]:
+    for report, series in [(LEAKING, 1), (LEAKING, 1), (WorkerFacts(memory=MemoryStatus()), 0)]:
         for rank in range(50):
-            memory.add(rank, report.facts())
+            memory.add(rank, report)
         memory.export(lambda _: True)
         assert generate_latest(instruments).count(b"memory_left_seconds{") == series
     (warning,) = memory.warnings
@@ -83,6 +83,6 @@ def test_workers_that_leak_together_get_one_warning_and_one_series(caplog: pytes
 def test_observed_rank_keeps_its_memory_after_it_has_died(tmp_path: Path) -> None:
     _, writer = write_ranks(tmp_path, "a" * 8, [0, 1], 2, ends=False)
     writer.append([replace(record(1, [31]), worker=LEAKING)])
-    result = Analysis(Settings(str(tmp_path), "a" * 8, "job", 300)).finish(137)
+    result = Analysis(Settings(str(tmp_path), "a" * 8, "job", 300)).finish(137).to_json()
     assert result is not None
     assert [worker["memory"] and worker["memory"]["process"] for worker in result["workers"]] == [None, 5000]

@@ -11,9 +11,10 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from paceline.diagnosis.probe.phase_clock import Step
-from paceline.diagnosis.probe.step_metrics import LastStep, StepMetrics, StepRow
+from paceline.diagnosis.probe.step_rows import LastStep, StepReports, StepRow
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline.diagnosis.telemetry.step_metrics import StepMetrics
 from paceline_core.diagnosis.attribution import PHASES
 from paceline_core.reporting.metric_series import MetricKind
 from paceline_core.spec import Level
@@ -41,7 +42,7 @@ def recorded(level: Level, *rows: StepRow) -> Instruments:
     step_metrics = StepMetrics(instruments, torch.device("cpu"), 80)
     rows = rows or (row(),)
     assert all(each.settle() for each in rows)
-    step_metrics.steps(rows)
+    step_metrics.export_steps(rows, StepReports(torch.device("cpu")).steps(rows))
     instruments.set(metrics.INFO, 1, "cpu", "gloo", "2.13", "0.1", "node")
     return instruments
 
@@ -83,7 +84,7 @@ def test_nonfinite_values_are_counted_not_exported() -> None:
     instruments = recorded(Level.DETAILED, row(norm=math.nan), row(norm=2.0))
     step_metrics = StepMetrics(instruments, torch.device("cpu"), 80)
     for loss in (1.5, math.inf, math.nan):
-        step_metrics.reported({"loss": loss})
+        step_metrics.export_values({"loss": loss})
     assert value(instruments, "paceline_worker_gradient_norm") == 2.0
     assert value(instruments, "paceline_worker_loss") == 1.5
     assert value(instruments, "paceline_worker_nonfinite_total", where="gradient") == 1

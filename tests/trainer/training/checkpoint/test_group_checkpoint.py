@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from paceline import cli
+from paceline.base.parameters import trained_parameters
 from paceline.base.transport.messages import plain
 from paceline.cli import commands
 from paceline.training.backends.all_reduce import group_checkpoint, group_restore
@@ -26,7 +27,7 @@ from paceline.training.checkpoint.progress import ProgressReporter
 from paceline.training.checkpoint.restore import Restored
 from paceline.training.checkpoint.storage.checkpoint_folder import Folder
 from paceline.training.model import optimizers
-from paceline.training.model.description import describe, trained_parameters
+from paceline.training.model.description import describe
 from paceline.training.model.signature import Signature
 from paceline_core.errors import CheckpointDamaged, ModelMismatch
 from paceline_core.lifecycle.launch import Launch, Role

@@ -20,6 +20,7 @@ from paceline.training.model.signature import Signature, TensorInfo
 from paceline_core.errors import NotFinite
 from paceline_core.modes import MODES
 from paceline_core.reporting.finiteness import MAX_CONSECUTIVE
+from paceline_core.result import Result
 from paceline_core.status import Status
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
@@ -316,7 +317,7 @@ def test_summary_top_and_report_show_nonfinite_values(tmp_path: Path, capsys: py
     result = a_result(found, loss_not_finite=nonfinite, weights_not_finite="0.weight")
     run = a_run(tmp_path / "run", result=result, status=found)
     lines = ["worker-2: loss is nan at step 17", "the weights are not finite: 0.weight"]
-    assert summary({**result, "folder": "x"})[2:4] == lines
+    assert summary(Result.from_json({**result, "folder": "x"}))[2:4] == lines
     top(run, Options(once=True))
     shown = capsys.readouterr().out
     assert all(line in shown for line in [*lines, "loss nan at step 17"])

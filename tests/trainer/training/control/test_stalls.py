@@ -30,7 +30,7 @@ from paceline.training.control.stalls.monitor import StallMonitor
 from paceline.training.control.stalls.progress_watch import ProgressWatch
 from paceline_core.failures import stalls
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import End, Traffic
+from paceline_core.failures.states import ProcessEnd, Traffic
 from paceline_core.lifecycle.launch import Role
 from tests.support.inprocess import launch
 from tests.support.runs import LONGEST_SECONDS, Run, command, environment, eventually, manifest, write
@@ -43,7 +43,7 @@ UNKNOWN = replace(BUSY, waiting=None)
 
 def find(reports, present, awaits_replacement=False, ended=()):
     workers = [Process(rank, idle=reports[rank].position() if rank in reports else None) for rank in range(present)]
-    workers += [Process(rank, end=End(0)) for rank in ended]
+    workers += [Process(rank, end=ProcessEnd(0)) for rank in ended]
     return verdict.find(workers, reports, 300, len(reports) == present and not awaits_replacement)
 
 

@@ -31,7 +31,7 @@ from torch.utils.data import (
 )
 
 import paceline
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.data import datasets
 from paceline.training.data.epochs import Epochs
 from paceline.training.data.random_state import CommonRandom

@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import paceline
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline_core.errors import UsageError
 from tests.support.trainer.resume_data_position import WORLD_SIZE, Script, shuffled
 from tests.support.trainer.sampling import no_counting_for_others, numbers  # noqa: F401 - a fixture

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Sampler, Subset
 
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.recovery.resume import FINAL, SCHEDULE
 from tests.support.seeds import is_sweep
 from tests.support.trainer.resume_data_position import (

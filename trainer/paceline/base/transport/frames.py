@@ -47,14 +47,14 @@ class FrameKind(IntEnum):
     REJECTED = 8  # server -> worker, JSON: reason; PARAMETERS follow
     PARAMETERS = 9  # server -> worker, bytes of one bucket
     STATICS = 10  # both directions, bytes: buffers and frozen parameters that changed
-    REPORT = 11  # worker -> server 0 or coordinator, JSON: step rows; `step` numbers the reports. Reply: READY
-    LEAVE = 12  # worker -> server 0 or coordinator: this worker is done. Reply: READY
+    REPORT = 11  # worker -> control server, JSON: step rows; `step` numbers the reports. Reply: READY
+    LEAVE = 12  # worker -> control server: this worker is done. Reply: READY
     ERROR = 13  # any -> any, JSON: kind, message
     ARRIVED = 14  # server k -> server 0, JSON: a worker's push or join is complete on this shard
     ORDER = 15  # server 0 -> server k, JSON: actions to carry out
-    STORE = 16  # worker -> server 0 or coordinator, JSON: an operation on the key-value store
-    VALUE = 17  # server 0 or coordinator -> worker, JSON: the operation's result
-    CLOCK = 18  # worker -> server 0 or coordinator: requests the time. Reply: VALUE
+    STORE = 16  # worker -> control server, JSON: an operation on the key-value store
+    VALUE = 17  # control server -> worker, JSON: the operation's result
+    CLOCK = 18  # worker -> control server: requests the time. Reply: VALUE
     # coordinator -> worker: asks whether it is waiting for others. Reply: WAITING, JSON: the step that it waits in
     # server -> worker: the reply is still pending, and may take longer than the worker's own timeout
     WAITING = 19

@@ -5,23 +5,20 @@ A field's name on the wire is part of `frames.WIRE_VERSION`, so a renamed field 
 """
 
 import reprlib
-import sys
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from paceline.base.json_text import Number
+from paceline_core import bounds
 from paceline_core.errors import ProtocolError
 
 T = TypeVar("T")
 MAX_OPTIMIZER_GROUPS = 64  # Optimizer groups in one script.
 PROBLEM_LENGTH = 200  # Characters of a validation error, which may quote the payload.
-Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+Count = bounds.LongCount
+Finite = bounds.Finite
 Group = Annotated[int, msgspec.Meta(ge=0, lt=MAX_OPTIMIZER_GROUPS)]  # The index of an optimizer group.
-
-
-class Number(float):
-    """A float that may be non-finite. JSON has no such numbers, so they travel as "nan", "inf" and "-inf"."""
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):

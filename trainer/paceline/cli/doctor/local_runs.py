@@ -14,7 +14,9 @@ from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, Fi
 from paceline.launch.local.preflight import Request
 from paceline.launch.local.run import run
 from paceline_core.modes import MODES, Mode
+from paceline_core.result import Result as RunResult
 from paceline_core.spec import API_VERSION, KIND, SERVERS_FIELD, Topology, is_ring
+from paceline_core.status import Verdict
 from paceline_core.strategies import STRATEGIES
 
 SLOWED = 1  # The rank of the worker whose device is slowed.
@@ -51,7 +53,7 @@ class Collector:
 
     def __init__(self, found: Callable[[Finding], None]) -> None:
         self._found = found
-        self.ending: Mapping[str, Any] = {}
+        self.straggler: Verdict | None = None
         self.error = ""
 
     def start(self, info: Mapping[str, Any]) -> None:
@@ -76,9 +78,9 @@ class Collector:
         """Keep the root cause."""
         self.error = f"{failure['replica']}: {failure['message']}"
 
-    def result(self, result: Mapping[str, Any]) -> None:
-        """Keep the result."""
-        self.ending = result
+    def result(self, result: RunResult) -> None:
+        """Keep the straggler that the result names."""
+        self.straggler = result.verdict
 
 
 def check(training: Training, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
@@ -99,18 +101,18 @@ def check(training: Training, workers: int, checks_machine: bool, found: Callabl
             found(Finding(f"{training.name} run", result, collector.error))
             return folder.rename(tempfile.mkdtemp(prefix="paceline-doctor-"))
     if is_slowed:
-        found(check_straggler(training.name, collector.ending["verdict"]))
+        found(check_straggler(training.name, collector.straggler))
     return None
 
 
-def check_straggler(mode: str, named: Mapping[str, Any] | None) -> Finding:
+def check_straggler(mode: str, named: Verdict | None) -> Finding:
     """Check that a run's verdict names the slowed worker."""
     name = f"{mode} straggler"
-    if named is None or named["worker"] != SLOWED:
-        other = "nobody" if named is None else f"worker-{named['worker']}"
+    if named is None or named.worker != SLOWED:
+        other = "nobody" if named is None else f"worker-{named.worker}"
         return verdict(name, False, f"worker-{SLOWED} was slowed, but {other} is named; is the machine busy?")
-    lag = f"{named['lag_seconds'] * 1e3:.0f} ms per step"
-    return verdict(name, True, f"the slowed device of worker-{SLOWED} is named: {lag}, cause: {named['cause']}")
+    lag = f"{named.lag_seconds * 1e3:.0f} ms per step"
+    return verdict(name, True, f"the slowed device of worker-{SLOWED} is named: {lag}, cause: {named.cause}")
 
 
 def _manifest(training: Training, workers: int, arguments: list[str]) -> dict[str, Any]:

@@ -8,7 +8,13 @@ from pathlib import Path
 
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, printable_lines
-from paceline.cli.resume_check.comparison import Baseline, Cause, Difference, different_end, first_different_step
+from paceline.cli.resume_check.comparison import (
+    Baseline,
+    Difference,
+    DifferingPart,
+    different_end,
+    first_different_step,
+)
 from paceline.cli.resume_check.trials import Trial, Trials
 from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
 from paceline.training.checkpoint.storage.location import CheckpointLocation
@@ -83,7 +89,7 @@ class ResumeCheck:
             return False
         _print(f"undisturbed twice: the same {reference.steps} steps")
         baseline = Baseline(reference.kept, again.kept)
-        has_hooks = any(UNCALLED_HOOKS in warning for warning in reference.result["warnings"])
+        has_hooks = any(UNCALLED_HOOKS in warning for warning in reference.result.warnings)
         if has_hooks and reference.output and reference.output[-1:] == again.output[-1:] and not is_stopped:
             self._last_line = reference.output[-1]
         verdicts = [] if is_stopped else [self._check_continued(reference, again, baseline)]
@@ -128,13 +134,13 @@ class ResumeCheck:
             _print(f"{name}: worker-0 does not print its last line, {self._last_line!r}")
             _print("  Likely cure: pass what the framework's save hooks keep to paceline.state().")
             return False
-        restarts = trial.result["restarts"]
-        if not trial.was_killed or any(not restart["alone"] and restart["step"] is None for restart in restarts):
+        restarts = trial.result.restarts
+        if not trial.was_killed or any(not restart.alone and restart.step is None for restart in restarts):
             why = trial.save_error or "the script ended first; raise --steps"
             unsaved = f"the checkpoint of step {checkpoint} was not saved before the kill: {why}"
             _print(f"{name}: {unsaved if saves else 'exact; no step was replayed'}")
             return not saves
-        is_replaced = all(restart["alone"] for restart in restarts)
+        is_replaced = all(restart.alone for restart in restarts)
         self._was_replaced_alone |= is_replaced
         recovery = "it was replaced alone" if is_replaced else f"all resumed from step {restarts[-1]['step']}"
         _print(f"{name}: exact; {recovery}")
@@ -200,32 +206,34 @@ def _keep_only_logs(folder: Path) -> None:
 def _is_same(name: str, reference: Trial, trial: Trial, baseline: Baseline) -> bool:
     """Return True if a run has the reference's results. Otherwise print its first difference or its error."""
     difference = _difference(reference, trial)
-    if difference is None and _print_failure(name, trial):
-        if (trial.was_killed or name == CONTINUED) and "paceline." not in trial.result["error"]["message"]:
-            _print(f"  Likely cure: {AFTER_LOOP if name == CONTINUED else Cause.WEIGHTS.value}.")
+    error = trial.result.error
+    if difference is None and error is not None:
+        _print_failure(name, trial)
+        if (trial.was_killed or name == CONTINUED) and "paceline." not in error.message:
+            _print(f"  Likely cure: {AFTER_LOOP if name == CONTINUED else DifferingPart.WEIGHTS.value}.")
         return False
     if difference := difference or baseline.difference(trial.kept, is_whole_run=name != CONTINUED):
         _print(f"{name}: {difference.text}")
-        stated = [warning for warning in trial.result["warnings"] if warning.startswith(DIFFERS % "")]
+        stated = [warning for warning in trial.result.warnings if warning.startswith(DIFFERS % "")]
         _print(f"  Likely cause: {stated[0]}." if stated else f"  Likely cure: {difference.cause.value}.")
     return difference is None
 
 
 def _difference(reference: Trial, trial: Trial) -> Difference | None:
     difference = first_different_step(reference.records, trial.records)
-    if difference is not None or trial.result["error"]:
+    if difference is not None or trial.result.error:
         return difference
-    has_same_weights = trial.result["weights_sha256"] == reference.result["weights_sha256"]
+    has_same_weights = trial.result.weights_sha256 == reference.result.weights_sha256
     return different_end(reference.records, trial.records, has_same_weights)
 
 
 def _print_failure(name: str, trial: Trial) -> bool:
     """Print a run's error, and return True if it has one."""
-    if not (error := trial.result["error"]):
+    if not (error := trial.result.error):
         return False
-    if error["traceback"]:
-        print(printable_lines(error["traceback"], TRACEBACK_LINES, LONGEST))
-    _print(f"{name}: the run failed: {error['replica']}: {error['message']}")
+    if error.traceback:
+        print(printable_lines(error.traceback, TRACEBACK_LINES, LONGEST))
+    _print(f"{name}: the run failed: {error.replica}: {error.message}")
     return True
 
 

@@ -10,7 +10,7 @@ SHOWN = 4  # Names in a list.
 KINDS: dict[Kind, str] = {"state": "registered state", "report": "reported values", "file": "the tensors in files"}
 
 
-class Cause(Enum):
+class DifferingPart(Enum):
     """The part of a run that differs first. The value is the likely cure, if a kill caused the difference."""
 
     LEARNING_RATE = (
@@ -54,7 +54,7 @@ class Cause(Enum):
 class Difference:
     """The first difference of a run from the reference."""
 
-    cause: Cause
+    cause: DifferingPart
     text: str
 
 
@@ -91,15 +91,19 @@ class Baseline:
             if expected is None and each.kind in self._open_kinds:
                 continue
             if each.kind == "state":
-                return Difference(Cause.STATE, f"at the end, worker-{each.worker}'s registered {each.name} differs")
+                return Difference(
+                    DifferingPart.STATE, f"at the end, worker-{each.worker}'s registered {each.name} differs"
+                )
             if each.kind == "report" and expected and key in found:
                 reported = f"{each.name}={each.value} instead of {expected.value}"
-                return Difference(Cause.REPORT, f"after step {each.step}, worker-{each.worker} reports {reported}")
+                return Difference(
+                    DifferingPart.REPORT, f"after step {each.step}, worker-{each.worker} reports {reported}"
+                )
             if each.kind == "file" and key in found:
                 problem = "holds other tensors" if expected else "is not written by an undisturbed run"
-                return Difference(Cause.FILE, f"the file {each.name} {problem}")
+                return Difference(DifferingPart.FILE, f"the file {each.name} {problem}")
             if each.kind == "file" and is_whole_run:
-                return Difference(Cause.FILE, f"the file {each.name} is not written, or cannot be read")
+                return Difference(DifferingPart.FILE, f"the file {each.name} is not written, or cannot be read")
         return None
 
 
@@ -135,11 +139,11 @@ def different_end(reference: Records, other: Records, has_same_weights: bool) ->
     expected = max(reference, default=0)
     made = max(other, default=0)
     if made > expected:
-        return Difference(Cause.STEPS, f"the script continues after step {expected}, where it should end")
+        return Difference(DifferingPart.STEPS, f"the script continues after step {expected}, where it should end")
     if made < expected:
-        return Difference(Cause.STEPS, f"the script ends after {made} of {expected} steps")
+        return Difference(DifferingPart.STEPS, f"the script ends after {made} of {expected} steps")
     if not has_same_weights:
-        return Difference(Cause.FINAL_WEIGHTS, "all steps are the same, but the final weights differ")
+        return Difference(DifferingPart.FINAL_WEIGHTS, "all steps are the same, but the final weights differ")
     return None
 
 
@@ -147,13 +151,17 @@ def _compare_step(step: int, pairs: list[tuple[StepRecord, StepRecord]]) -> Diff
     for expected, found in pairs:
         if found.learning_rates != expected.learning_rates:
             rates = f"{found.learning_rates} instead of {expected.learning_rates}"
-            return Difference(Cause.LEARNING_RATE, f"in step {step}, worker-{found.worker}'s learning rate is {rates}")
+            return Difference(
+                DifferingPart.LEARNING_RATE, f"in step {step}, worker-{found.worker}'s learning rate is {rates}"
+            )
     if all(found.weights == expected.weights for expected, found in pairs):
         return None
     for expected, found in pairs:
         if {*found.other_modules} - {*expected.other_modules}:
             module = "a module that is not distributed has other weights"
-            return Difference(Cause.OTHER_MODULE, f"in step {step}, {module} on worker-{found.worker}")
+            return Difference(DifferingPart.OTHER_MODULE, f"in step {step}, {module} on worker-{found.worker}")
         if found.inputs != expected.inputs:
-            return Difference(Cause.BATCH, f"in step {step}, worker-{found.worker} trains on another batch")
-    return Difference(Cause.WEIGHTS, f"after step {step}, the weights differ, with the same batches and learning rates")
+            return Difference(DifferingPart.BATCH, f"in step {step}, worker-{found.worker} trains on another batch")
+    return Difference(
+        DifferingPart.WEIGHTS, f"after step {step}, the weights differ, with the same batches and learning rates"
+    )

@@ -21,6 +21,7 @@ from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest import validation
+from paceline_core.result import Result
 from paceline_core.spec import SERVERS_FIELD
 
 PROGRESS_SECONDS = 10.0
@@ -40,7 +41,7 @@ class Trial:
     """One finished run."""
 
     records: Records
-    result: Mapping[str, Any]  # As in result.json.
+    result: Result
     was_killed: bool
     save_error: str = ""  # Why the first failed save failed.
     kept: Sequence[KeptValue] = ()
@@ -58,7 +59,7 @@ class QuietDisplay:
     def __init__(self, show: Callable[[str], None]) -> None:
         self._show = show
         self._shown_at = time.monotonic()
-        self.ending: Mapping[str, Any] = {}
+        self.ending: Result | None = None
         self.error = ""
         self.save_error = ""
         self.output = deque[str](maxlen=KEPT_LINES)
@@ -89,7 +90,7 @@ class QuietDisplay:
         """Keep the root cause."""
         self.error = str(failure["message"])
 
-    def result(self, result: Mapping[str, Any]) -> None:
+    def result(self, result: Result) -> None:
         """Keep the result."""
         self.ending = result
 
@@ -136,9 +137,9 @@ class Trials:
         run(request, display)
         if SAVES_ITSELF in display.error:
             raise SpecError([NEEDS_DISTRIBUTE])
-        if not display.ending:
+        if display.ending is None:
             raise SpecError([display.error])
-        if display.ending["result"] == "Interrupted":
+        if display.ending.result == "Interrupted":
             raise KeyboardInterrupt
         written = [KeptValue(kind="file", name=name, value=digest) for name, digest in files.digests().items()]
         kept = [*plan.kept_values(), *written]

@@ -18,8 +18,8 @@ from paceline.base._torch import compat
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.module_hooks import skip_frames
 
-End = Callable[[Any], object]  # It gets the call's result, or None after an error.
-Begin = Callable[..., End | None]  # It gets the call's arguments, as a tuple and a dict.
+AfterCall = Callable[[Any], object]  # It gets the call's result, or None after an error.
+Begin = Callable[..., AfterCall | None]  # It gets the call's arguments, as a tuple and a dict.
 
 MODULE_CALL = "torch.nn:Module.__call__"
 BACKWARD = "torch.autograd:_engine_run_backward"
@@ -72,10 +72,10 @@ def loader_pids(iterator: Any) -> tuple[int, ...]:
 def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callable[..., Any]:
     is_finalizing = sys.is_finalizing
 
-    def enter(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+    def enter(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> AfterCall | None:
         return None if is_finalizing() or slot.begin is None or is_compiling() else slot.begin(arguments, keywords)
 
-    def leave(end: End, result: Any) -> None:
+    def leave(end: AfterCall, result: Any) -> None:
         end(result)
 
     @wraps(original)

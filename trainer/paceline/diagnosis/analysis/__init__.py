@@ -1,1 +1,1 @@
-"""Combine the workers' reports into statistics, and identify stragglers."""
+"""Combine the workers' reports into statistics and findings, outside the script's process."""

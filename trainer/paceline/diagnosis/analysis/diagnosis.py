@@ -14,7 +14,7 @@ from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import Analysis
 from paceline_core.diagnosis.attribution import Tally, outstanding
-from paceline_core.diagnosis.findings import Cause, Finding
+from paceline_core.diagnosis.findings import Finding, FindingCause
 from paceline_core.diagnosis.measurements import WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Samples, Stack
 from paceline_core.knobs import Knobs
@@ -79,7 +79,7 @@ class Diagnosis:
             costs = Counter[str]()
             for finding in findings:
                 costs[finding.cause] += finding.cost  # type: ignore[assignment]
-            for cause in Cause:
+            for cause in FindingCause:
                 self._metrics.set(metrics.SLOWDOWN, costs[cause], str(cause))
             self._metrics.clear(metrics.STRAGGLER)
             if named := self._recent_straggler(findings, now):

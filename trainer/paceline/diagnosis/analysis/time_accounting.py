@@ -4,12 +4,12 @@ import statistics
 import time
 from collections.abc import Callable, Collection
 
+from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.diagnosis.attribution import Lags
 from paceline_core.diagnosis.goodput import Absence, Goodput, Loss
-from paceline_core.lifecycle.launch import Launch
 
 
 class TimeAccounting:
@@ -19,20 +19,20 @@ class TimeAccounting:
     """
 
     def __init__(
-        self, launch: Launch, instruments: Instruments, workers: Collection[WorkerStatistics], lags: Lags, now: float
+        self, job: Job, instruments: Instruments, workers: Collection[WorkerStatistics], lags: Lags, now: float
     ) -> None:
-        self._knobs = launch.spec.knobs
+        self._knobs = job.knobs
         self._metrics = instruments
         self._workers = workers
         self._lags = lags
-        early = 0.0 if launch.started is None else max(0.0, time.time() - launch.started)
+        early = 0.0 if job.started is None else max(0.0, time.time() - job.started)
         self.goodput = Goodput(now - early)
-        self.absence = Absence(launch.world_size, now)
+        self.absence = Absence(job.world_size, now)
         self.accounted = 0.0  # All time before this is divided.
         self._since = (0.0, 0, 0)  # At that time: seconds lost waiting, gradients applied and gradients rejected.
         self._restarting = 0.0  # Seconds since then in rounds that waited for a replacement.
         # Export each counter from the start, so that its first increase is visible.
-        for reason in Loss if launch.ordinal == 0 else ():
+        for reason in Loss if job.covers_all else ():
             instruments.add(metrics.LOST, 0.0, str(reason))
 
     def waited_for_replacement(self, seconds: float) -> None:

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from paceline.base.terminal import script_warnings
 from paceline.diagnosis.analysis.diagnosis import Diagnosis
+from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.analysis.same_batches import SameBatches
 from paceline.diagnosis.analysis.same_loss import STEPS, SameLoss
 from paceline.diagnosis.analysis.step_log import StepLog
@@ -21,7 +22,6 @@ from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.diagnosis.attribution import Lags, Round, Tally, by_arrival, by_wait
 from paceline_core.diagnosis.measurements import WorkerFacts
-from paceline_core.lifecycle.launch import Launch
 from paceline_core.reporting.finiteness import NONFINITE
 from paceline_core.status import Status, WorkerStatus
 
@@ -48,34 +48,32 @@ class TrainingStatistics:
     threads call `status`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
     """
 
-    def __init__(self, launch: Launch, instruments: Instruments, roster: Roster, history: History) -> None:
-        spec = launch.spec
-        self._launch = launch
-        self._in_ring = spec.ring
-        self._knobs = spec.knobs
+    def __init__(self, job: Job, instruments: Instruments, roster: Roster, history: History, log: StepLog) -> None:
+        self._job = job
+        self._in_ring = job.is_ring
+        self._knobs = job.knobs
         self._metrics = instruments
         self._roster = roster
         self._history = history
         self._lock = threading.Lock()
-        self.workers = new_workers(spec.world_size)
+        self.workers = new_workers(job.world_size)
         self.lags = Lags()
-        self._time = TimeAccounting(launch, instruments, self.workers.values(), self.lags, time.monotonic())
-        self._matching: LockstepMatching | AverageMatching = LockstepMatching(spec.world_size, roster)
+        self._time = TimeAccounting(job, instruments, self.workers.values(), self.lags, time.monotonic())
+        self._matching: LockstepMatching | AverageMatching = LockstepMatching(job.world_size, roster)
         if not self._knobs.waits_for_all:
             local = self._knobs.local
-            self._matching = AverageMatching(spec.world_size, roster, 1 if local is None else local.steps)
-        self.diagnosis = Diagnosis(spec.world_size, self._knobs, instruments)
+            self._matching = AverageMatching(job.world_size, roster, 1 if local is None else local.steps)
+        self.diagnosis = Diagnosis(job.world_size, self._knobs, instruments)
         self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
-        self._advice = StrategyAdvice(spec.mode, self._knobs)
-        self._same_loss = SameLoss(spec.world_size)
-        self._same_batches = SameBatches(spec.world_size)
+        self._advice = StrategyAdvice(job.mode, self._knobs)
+        self._same_loss = SameLoss(job.world_size)
+        self._same_batches = SameBatches(job.world_size)
         self._memory = WorkerMemory(instruments)
         self.updated = 0.0  # When the last update was made (time.monotonic).
         self.stepped = 0.0  # When a worker last reported a step.
         self._last_round = 0.0
         self._awaits_replacement = False  # The current round is waiting for a replacement.
-        folder = (launch.output or launch.report) if launch.ordinal == 0 else None
-        self._log = StepLog(folder, launch.in_place, spec.world_size, is_bounded=not launch.output)
+        self._log = log
         for worker, step in self._log.reached.items():
             self.workers[worker].resumed(step)
         self.version = min(stats.step for stats in self.workers.values())  # The number of updates.
@@ -189,8 +187,8 @@ class TrainingStatistics:
     def status(self, is_running: bool = True) -> Status:
         """Return /status with its measured fields. Updates wait only while a few workers are copied."""
         ranks = range(len(self.workers))
-        spec = self._launch.spec
-        status = Status(workers=(), training=self._launch.training, topology=str(spec.topology), strategy=spec.mode)
+        job = self._job
+        status = Status(workers=(), training=job.name, topology=str(job.topology), strategy=job.mode)
         with self._lock:
             status.version = self.version
             status.applied_updates = self.applied_updates

@@ -10,7 +10,6 @@ import sys
 import time
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
 
 from paceline.base import json_text
 from paceline.diagnosis.observe import ends, outcome, publisher, rank_logs
@@ -20,6 +19,7 @@ from paceline.diagnosis.observe.settings import SIGNALS, Settings
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
+from paceline_core.result import Result
 
 # The intervals between reads, in an attempt's first minute and later.
 EARLY_SECONDS = 60.0
@@ -63,7 +63,7 @@ class Analysis:
             self._publish_at = now + max(PUBLISH_PERIODS * period, REST_FACTOR * (time.thread_time() - began))
         return 0.0 if has_more else period
 
-    def finish(self, exit_code: int, received: int = 0) -> dict[str, Any] | None:
+    def finish(self, exit_code: int, received: int = 0) -> Result | None:
         """Record the command's end, and return the result if this observer has one. Raises OSError."""
         own = self._ends[self._settings.observer] = ends.of_command(self._settings, exit_code, received)
         with suppress(OSError):  # The summary is still printed.
@@ -84,7 +84,7 @@ class Analysis:
             return self._trained.finish(conclusion, exit_code)  # The last program has only evaluated.
         return attempt.finish(conclusion, exit_code)
 
-    def _finish_without_analysis(self, own: CommandEnd) -> dict[str, Any] | None:
+    def _finish_without_analysis(self, own: CommandEnd) -> Result | None:
         """Add this command's failure to the result of another observer, or else write one without measurements."""
         attempt = self._attempt
         has_succeeded = not (own.exit_code or own.is_interrupted)
@@ -97,10 +97,10 @@ class Analysis:
         conclusion = attempt.conclude(commands) if attempt else outcome.conclude({}, {}, commands)
         if publisher.amend(self._folder, conclusion) or attempt is not None:
             return None
-        result = conclusion | {"exit_code": own.exit_code} | result_of(self._settings, 0, self._started)
+        result = result_of(self._settings, 0, self._started, conclusion, own.exit_code)
         folder = self._folder / rank_logs.ATTEMPTS / "0" / (ANALYSIS + self._settings.observer)
         with closing(publisher.Publisher(self._folder, folder, say)) as writer:
-            writer.publish({OBSERVED: publisher.FORMAT | {"program": self._settings.program}, RESULT: result})
+            writer.publish({OBSERVED: publisher.FORMAT | {"program": self._settings.program}, RESULT: result.to_json()})
         return None if has_succeeded else result
 
     def _commands(self) -> dict[str, CommandEnd]:
@@ -133,7 +133,7 @@ class Analysis:
                 while self._attempt.read(now, is_ending=True) and time.monotonic() < deadline:
                     pass
                 self._trained = self._attempt if self._attempt.has_steps else self._trained
-                if self._attempt.finish(self._attempt.conclude({}) | {"result": "Restarted"}, None):
+                if self._attempt.finish(self._attempt.conclude({})._replace(result="Restarted"), None):
                     publisher.reset(self._folder)
                 self.metrics.registry.unregister(self._attempt.metrics)
                 self._started = time.time()
@@ -157,7 +157,8 @@ def main() -> None:
     try:
         publisher.reset(Path(settings.folder))
         _follow(analysis)
-        print(json_text.dumps(analysis.finish(*map(int, sys.stdin.readline().split() or ["1"]))))
+        result = analysis.finish(*map(int, sys.stdin.readline().split() or ["1"]))
+        print(json_text.dumps(result.to_json() if result else None))
     except OSError as error:
         say(f"the job is not analyzed, because of {settings.folder}: {error.strerror}; choose another --run-dir")
     except Exception as error:

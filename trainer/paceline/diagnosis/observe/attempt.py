@@ -8,27 +8,27 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, printable_lines
+from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.observe import outcome, rank_logs
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_statistics import JobStatistics
+from paceline.diagnosis.observe.log_reader import LogReader
+from paceline.diagnosis.observe.outcome import Conclusion
 from paceline.diagnosis.observe.publisher import FORMAT, Publisher, reset
-from paceline.diagnosis.observe.rank_logs import LogName, LogReader, Record
+from paceline.diagnosis.observe.rank_logs import LogName, Record
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.reports import code_profile
-from paceline.diagnosis.reports.sources.observed_run import spec_of
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT, STATUS
 from paceline.diagnosis.stalls import stacks
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.version import __version__
 from paceline_core.errors import SpecError
-from paceline_core.lifecycle.launch import Launch, Role
-from paceline_core.reporting import metric_series
 from paceline_core.reporting.number_ranges import worker_names
+from paceline_core.result import Result
+from paceline_core.status import Status
 
 ANALYSIS = "analysis-"  # The start of the name of each analysis's folder.
 GRACE_SECONDS = 10.0  # How long the analysis waits for the logs of all ranks to appear.
@@ -41,17 +41,20 @@ def say(text: str) -> None:
     standard_streams.say(f"paceline: {printable(text, LONGEST)}")
 
 
-def result_of(settings: Settings, attempt: int, started: float) -> dict[str, Any]:
-    """Return the fields of a result that need no measurements."""
-    return {
-        "training": settings.name,
-        "observed_attempt": attempt,
-        "started": datetime.fromtimestamp(started, UTC).isoformat(timespec="seconds"),
-        "duration_seconds": round(time.time() - started, 3),
-        "reported": {},
-        "weights_sha256": None,
-        "folder": settings.folder,
-    }
+def result_of(
+    settings: Settings, attempt: int, started: float, conclusion: Conclusion, exit_code: int | None
+) -> Result:
+    """Return a result without measurements."""
+    return Result(
+        result=conclusion.result,
+        explanation=conclusion.explanation,
+        exit_code=exit_code,
+        training=settings.name,
+        observed_attempt=attempt,
+        started=datetime.fromtimestamp(started, UTC).isoformat(timespec="seconds"),
+        duration_seconds=round(time.time() - started, 3),
+        folder=settings.folder,
+    )
 
 
 class Attempt:
@@ -65,9 +68,8 @@ class Attempt:
         self._started = started
         self.world_size = world_size
         self.may_grow = rank_logs.claim(self._folder, 0, settings.observer).is_symlink()  # It has no process group.
-        spec = spec_of(world_size, is_independent=self.may_grow and world_size > 1)
-        self._launch = Launch(Role.COORDINATOR, 0, settings.name, "", spec, (), started=started)
-        self.metrics = metrics.of_worker(settings.name, 0, metric_series.level(self._launch.spec))
+        self._description = Job.observed(settings.name, world_size, self.may_grow and world_size > 1, started)
+        self.metrics = metrics.of_worker(settings.name, 0, self._description.level)
         self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
         self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
         self._readers: dict[int, LogReader] = {}
@@ -83,7 +85,7 @@ class Attempt:
         finished = {rank for rank, end in self.job.ended.items() if not end.code}
         return all(self.observers[rank] in commands for rank in self._readers.keys() - finished)
 
-    def conclude(self, commands: Mapping[str, CommandEnd]) -> dict[str, Any]:
+    def conclude(self, commands: Mapping[str, CommandEnd]) -> Conclusion:
         """Return the outcome and its explanation, as far as this observer knows the ranks."""
         if (job := self.job) is None:
             return outcome.conclude({}, self.observers, commands)
@@ -107,7 +109,7 @@ class Attempt:
         self.observers = {rank: name.observer for rank, name in logs.items()}
         leads = bool(logs) and logs[min(logs)].observer == self._settings.observer
         if self._waits_until is not None:
-            if len(logs) < self._launch.world_size and now < self._waits_until and not is_ending:
+            if len(logs) < self.world_size and now < self._waits_until and not is_ending:
                 return False
             self._waits_until = None
             if leads:
@@ -142,9 +144,9 @@ class Attempt:
             say("the stall is over")
         for warning in job.measured.memory_warnings():
             self._warn(warning)
-        self._publisher.publish(self._files(job, is_finished=False))
+        self._publisher.publish(self._files(job, job.status(is_finished=False)))
 
-    def finish(self, conclusion: Mapping[str, Any], exit_code: int | None) -> dict[str, Any] | None:
+    def finish(self, conclusion: Conclusion, exit_code: int | None) -> Result | None:
         """Write and return the result, if this observer analyzes."""
         if (job := self.job) is None:
             return None
@@ -156,19 +158,13 @@ class Attempt:
         if exit_code == 0 and not self.has_steps:
             self._warn("no step was measured, because no torch.optim optimizer updated the DDP model's own parameters")
         job.measured.end()
-        files = self._files(job, is_finished=True)
-        status = files[STATUS]
-        same = ("topology", "strategy", "version", "applied_updates", "workers", "missing", "goodput")
-        result: dict[str, Any] = {name: status[name] for name in same} | {
-            **conclusion,
-            "exit_code": exit_code,
-            **result_of(self._settings, self.number, self._started),
-            "account": status["account"],
-            "findings": list(status["overall_findings"]),
-            "verdict": status["overall_verdict"],
-            "warnings": files[OBSERVED]["notices"],
-        }
-        self._publisher.publish(files | {RESULT: result})
+        status = job.status(is_finished=True)
+        result = result_of(self._settings, self.number, self._started, conclusion, exit_code).with_measurements(status)
+        result.topology = status.topology
+        result.strategy = status.strategy
+        result.goodput = status.goodput
+        result.warnings = self._notices(job)
+        self._publisher.publish(self._files(job, status) | {RESULT: result.to_json()})
         self._publisher.close()
         return result
 
@@ -184,17 +180,17 @@ class Attempt:
         if self.may_grow:
             return {name.rank: name for name in logs if name.observer == self._settings.observer}
         ordered = sorted(logs, key=lambda name: (name.observer == self._settings.observer, name))
-        return {name.rank: name for name in ordered if name.world_size == self._launch.world_size}
+        return {name.rank: name for name in ordered if name.world_size == self.world_size}
 
     def _exports(self, name: LogName) -> bool:
         return self._settings.metrics_port is not None and name.observer == self._settings.observer
 
     def _start_analysis(self) -> None:
         settings = self._settings
-        self.job = JobStatistics(self._launch, settings.stall_seconds)
+        self.job = JobStatistics(self._description, settings.stall_seconds)
         self.metrics.registry.register(self.job.metrics)
         self._publisher = Publisher(Path(settings.folder), self._folder / (ANALYSIS + settings.observer), self._warn)
-        size = "" if self._launch.spec.ring else f" with {self.world_size} processes"
+        size = "" if self._description.is_ring else f" with {self.world_size} processes"
         say(f"observing attempt {self.number}{size}; to watch it: paceline top {shlex.quote(settings.folder)}")
 
     def _read(self, reader: LogReader, oldest: int, now: float) -> None:
@@ -212,8 +208,7 @@ class Attempt:
         self._unreadable.discard(rank)
         if reader.has_skipped:
             self._warn("some steps are left out, because the ranks wrote them faster than they were analyzed")
-        for each in records:
-            record = msgspec.structs.replace(each, steps=[step.sanitized() for step in each.steps])
+        for record in records:
             if self._exports(reader.name):
                 self._export(rank, record)
             if self.job is not None:
@@ -226,19 +221,21 @@ class Attempt:
         instruments = self._own[rank]
         metrics.count_steps(instruments, record.steps)
         instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
-        if record.worker is not None and record.software is not None:
-            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.worker.node)))
-            if record.worker.throttled is not None:
-                instruments.set(metrics.THROTTLED, record.worker.throttled)
+        if record.facts is not None and record.software is not None:
+            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.facts.node or "")))
+            if record.facts.throttled is not None:
+                instruments.set(metrics.THROTTLED, record.facts.throttled)
 
-    def _files(self, job: JobStatistics, is_finished: bool) -> dict[str, Any]:
+    def _files(self, job: JobStatistics, status: Status) -> dict[str, Any]:
         idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})
-        notices = [*job.notices(), *self._warnings]
         return {
-            STATUS: job.status(is_finished).to_json(),
+            STATUS: status.to_json(),
             code_profile.FILE: {"views": job.measured.diagnosis.code_profile()},
-            OBSERVED: FORMAT | {"program": self._settings.program, "notices": notices, "stacks": idle},
+            OBSERVED: FORMAT | {"program": self._settings.program, "notices": self._notices(job), "stacks": idle},
         }
+
+    def _notices(self, job: JobStatistics) -> tuple[str, ...]:
+        return (*job.notices(), *self._warnings)
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings and len(self._warnings) < MAX_WARNINGS:

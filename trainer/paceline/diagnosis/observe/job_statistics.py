@@ -4,22 +4,20 @@ import statistics
 from collections.abc import Mapping, Set
 from dataclasses import replace
 
-import msgspec
-
+from paceline.diagnosis.analysis.job import Job
+from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.observe import outcome
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.rank_logs import Record
 from paceline.diagnosis.reports.step_history import StepHistory
-from paceline.diagnosis.stalls import stacks, verdict
+from paceline.diagnosis.stalls import verdict
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.verdict import Stall
 from paceline.diagnosis.telemetry import metrics
 from paceline_core.failures import stalls
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import End
-from paceline_core.lifecycle.launch import Launch
-from paceline_core.reporting import metric_series
+from paceline_core.failures.states import ProcessEnd
 from paceline_core.reporting.number_ranges import worker_names
 from paceline_core.status import Status
 
@@ -35,13 +33,13 @@ MISSING = (
 class JobStatistics:
     """The statistics of one attempt, whose `Roster` it is too. Times are from time.monotonic."""
 
-    def __init__(self, launch: Launch, stall_seconds: float) -> None:
-        self.metrics = metrics.of_server(launch.training, 0, metric_series.level(launch.spec))
+    def __init__(self, job: Job, stall_seconds: float) -> None:
+        self.metrics = metrics.of_server(job.name, 0, job.level)
         self.left_out = set[int]()
-        self.ended: dict[int, End] = {}
+        self.ended: dict[int, ProcessEnd] = {}
         self.idle: dict[int, IdleReport] = {}
         self.stall: Stall | None = None
-        self._launch = launch
+        self._job = job
         self._stall_seconds = stall_seconds
         self._missing = set[int]()
         self._heard: dict[int, float] = {}  # When each running rank's latest record was read.
@@ -49,8 +47,8 @@ class JobStatistics:
         self._idle_at: dict[int, float] = {}
         self._nodes: dict[int, str | None] = {}
         self._is_silent = False  # No log grows.
-        self._history = StepHistory(launch.world_size)
-        self.measured = TrainingStatistics(launch, self.metrics, self, self._history)
+        self._history = StepHistory(job.world_size)
+        self.measured = TrainingStatistics(job, self.metrics, self, self._history, StepLog(None))
 
     def is_training(self, worker: int) -> bool:
         """Return True if the rank's log is growing."""
@@ -66,33 +64,33 @@ class JobStatistics:
     def expect(self, ranks: Set[int], now: float) -> None:
         """Set the ranks that have a readable log."""
         self._heard = {rank: self._heard.get(rank, now) for rank in ranks - self.ended.keys()}
-        self._missing = set(range(self._launch.world_size)) - ranks
+        self._missing = set(range(self._job.world_size)) - ranks
         latest = max(self._heard.values(), default=now)
         self.left_out = self._missing | {rank for rank, at in self._heard.items() if latest - at > SILENT_SECONDS}
         self.metrics.set(metrics.CONNECTED, len(self._heard.keys() - self.left_out))
 
     def add(self, rank: int, record: Record, now: float) -> None:
-        """Add a rank's record."""
+        """Add a rank's record, as `log_reader` returns it."""
         self._heard[rank] = now
         # The exception that ends a wait looks like progress at first.
         if record.steps or now > self._idle_at.get(rank, now) + QUIET_SECONDS:
             self.idle.pop(rank, None)
         if record.is_last:
-            self.ended[rank] = record.end or End(0)
+            self.ended[rank] = record.end or ProcessEnd(0)
             del self._heard[rank]
             if record.end is None:
                 self.idle.pop(rank, None)
         elif record.idle is not None:
-            self.idle[rank] = msgspec.structs.replace(record.idle, stacks=stacks.read(record.idle.stacks))
+            self.idle[rank] = record.idle.sanitized()
             self._idle_at[rank] = now
         self._last_heard[rank] = now
-        if record.worker is not None:
-            self._nodes[rank] = record.worker.node
+        if record.facts is not None:
+            self._nodes[rank] = record.facts.node
         if record.samples is not None:
             self.measured.diagnosis.add_samples(rank, record.samples.samples())
-        facts = None if record.worker is None else replace(record.worker.facts(), is_observed=True)
+        facts = None if record.facts is None else replace(record.facts, is_observed=True)
         self.measured.report(rank, record.steps, {}, facts)
-        for _ in () if self._launch.spec.ring else record.steps:  # Each step of an independent process is an update.
+        for _ in () if self._job.is_ring else record.steps:  # Each step of an independent process is an update.
             self.measured.applied(self.measured.version + 1, {rank: 0}, None)
 
     def processes(self, reports: Mapping[int, IdleReport]) -> dict[int, Process]:
@@ -150,8 +148,8 @@ class JobStatistics:
     def notices(self) -> list[str]:
         """Return sentences about the ranks that the statistics lack."""
         notices = []
-        size = self._launch.world_size
-        if not self._launch.spec.ring:
+        size = self._job.world_size
+        if not self._job.is_ring:
             notices.append(f"{size} processes trained without a process group, and are shown as asynchronous workers")
         if self._missing:
             missing = worker_names(sorted(self._missing))

@@ -3,13 +3,20 @@
 import signal
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import asdict, replace
-from typing import Any
+from dataclasses import replace
+from typing import NamedTuple
 
 from paceline.diagnosis.observe.ends import CommandEnd, merged
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Cause, End, Explanation
+from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
+
+
+class Conclusion(NamedTuple):
+    """The outcome of a job, as its result holds it."""
+
+    result: str
+    explanation: Explanation | None = None
 
 
 def conclude(
@@ -17,19 +24,19 @@ def conclude(
     observers: Mapping[int, str],
     commands: Mapping[str, CommandEnd],
     stall: Explanation | None = None,
-) -> dict[str, Any]:
-    """Return the fields `result` and `explanation`. `observers` are those of the ranks that have a log."""
+) -> Conclusion:
+    """Return the outcome. `observers` are those of the ranks that have a log."""
     processes = sorted(with_ends(ranks, observers, commands).values(), key=_order)
     failed = [each for each in processes if each.has_failed]
     if any(each.is_interrupted for each in commands.values()) and all(each.may_be_victim for each in failed):
-        return {"result": "Interrupted", "explanation": stall and asdict(stall)}
+        return Conclusion("Interrupted", stall)
     codes = [each.exit_code for each in commands.values() if each.exit_code]
     if not (failed or codes):
-        return {"result": "Succeeded", "explanation": None}
-    found = explain(processes, stall if stall and stall.cause in (Cause.HANG, Cause.MISMATCH) else None)
-    if found.cause == Cause.UNKNOWN and not failed:
+        return Conclusion("Succeeded")
+    found = explain(processes, stall if stall and stall.cause in (FailureCause.HANG, FailureCause.MISMATCH) else None)
+    if found.cause == FailureCause.UNKNOWN and not failed:
         found = replace(found, message=f"the command exited with code {codes[0]}; {found.message}")
-    return {"result": "Failed", "explanation": asdict(found)}
+    return Conclusion("Failed", found)
 
 
 def with_ends(
@@ -50,19 +57,19 @@ def with_ends(
     return processes
 
 
-def _end(own: End | None, noted: End | None, command: CommandEnd, is_alone: bool) -> End:
+def _end(own: ProcessEnd | None, noted: ProcessEnd | None, command: CommandEnd, is_alone: bool) -> ProcessEnd:
     if command.is_interrupted:
-        return End(is_stopped=True)
+        return ProcessEnd(is_stopped=True)
     if not command.exit_code:  # The command has handled any error.
-        return End(0)
+        return ProcessEnd(0)
     if is_alone and 128 < command.exit_code < 128 + signal.NSIG:
-        return merged(own, End(128 - command.exit_code))
+        return merged(own, ProcessEnd(128 - command.exit_code))
     if is_alone or noted is not None:
-        return merged(own, noted or End(command.exit_code))
-    return own or End(is_stopped=any(not each.error for each in command.ranks.values()))
+        return merged(own, noted or ProcessEnd(command.exit_code))
+    return own or ProcessEnd(is_stopped=any(not each.error for each in command.ranks.values()))
 
 
 def _order(process: Process) -> tuple[bool, bool, int, int]:
     """Order failures without a clock. Another failure rarely causes a signal, and often a bare exit code."""
-    end = process.end or End()
+    end = process.end or ProcessEnd()
     return (end.code or 0) >= 0, not end.error, process.step or 0, process.rank or 0

@@ -8,13 +8,18 @@ from typing import Any
 from paceline.base import json_text
 from paceline.base.files import bounded_reading, private_writing
 from paceline.diagnosis.analysis.step_log import StepLog
+from paceline.diagnosis.observe.outcome import Conclusion
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT, ObservedRun
 from paceline_core.errors import SpecError
-from paceline_core.failures.states import Cause
+from paceline_core.failures.states import Explanation, FailureCause
+from paceline_core.result import Result
 
 FORMAT = {"format": 1}
-OWN_FAULTS = (Cause.EXCEPTION, Cause.OUT_OF_MEMORY)  # These can be told without the logs of the other ranks.
+OWN_FAULTS = (
+    FailureCause.EXCEPTION,
+    FailureCause.OUT_OF_MEMORY,
+)  # These can be told without the logs of the other ranks.
 
 
 class Publisher:
@@ -70,23 +75,23 @@ def reset(root: Path) -> None:
     _write(root / OBSERVED, FORMAT)
 
 
-def amend(root: Path, conclusion: Mapping[str, Any]) -> bool:
+def amend(root: Path, conclusion: Conclusion) -> bool:
     """Correct a result that was written before a later failure. Return False if no rank was measured."""
-    with suppress(SpecError):
+    with suppress(SpecError, ValueError):
         if (folder := ObservedRun.of(root).folder) == root:
             return False
-        result = bounded_reading.json_object(folder, RESULT) or {}
-        if result.get("result") == "Succeeded" or (
-            _cause(result) == Cause.UNKNOWN and _cause(conclusion) in OWN_FAULTS
-        ):
+        result = Result.from_json(bounded_reading.json_object(folder, RESULT) or {})
+        knows_more = _cause(result.explanation) == FailureCause.UNKNOWN and _cause(conclusion.explanation) in OWN_FAULTS
+        if result.result == "Succeeded" or knows_more:
+            result.result, result.explanation = conclusion
             for each in (folder,) if _is_foreign(root) else (folder, root):
-                _write(each / RESULT, {**result, **conclusion})
+                _write(each / RESULT, result.to_json())
         return folder.parent.name != "0"
     return False
 
 
-def _cause(result: Mapping[str, Any]) -> object:
-    return (result.get("explanation") or {}).get("cause")
+def _cause(explanation: Explanation | None) -> str | None:
+    return explanation.cause if explanation else None
 
 
 def _is_foreign(root: Path) -> bool:

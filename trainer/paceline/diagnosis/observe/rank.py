@@ -26,14 +26,14 @@ from paceline.diagnosis.observe.settings import VARIABLE, Settings
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.script_hooks import ScriptHooks, TrainedModel
-from paceline.diagnosis.probe.step_metrics import LastStep
 from paceline.diagnosis.probe.step_record import StepRecords
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.diagnosis.stalls.idle_watch import IdleWatch, thread_to_show
 from paceline_core.diagnosis import samples
-from paceline_core.failures.states import End
+from paceline_core.failures.states import ProcessEnd
 
 # The longest waits of the training thread for the folder: when torch is imported, and at exit.
 START_SECONDS = 0.5
@@ -59,13 +59,13 @@ class ObservedRank:
         self._listing.join(START_SECONDS)
         neighbours = os.environ.get("LOCAL_WORLD_SIZE", "")
         self.machine = MachineState(platform.node(), max(1, int(neighbours)) if neighbours.isdigit() else 1)
-        self._telemetry = WorkerTelemetry.on(self.machine, (), self._settings.samples_stacks)
+        self._probe = Probe.on(self.machine, (), self._settings.samples_stacks)
         self._steps = 0
         self._optimizer_calls = 0
         self._queues_until = 0.0
         self._is_ending = threading.Event()
-        self._failure: End | None = None
-        self.observe_ddp = ScriptHooks(self._telemetry, self).observe_ddp
+        self._failure: ProcessEnd | None = None
+        self.observe_ddp = ScriptHooks(self._probe, self).observe_ddp
 
     def started(self, model: TrainedModel, observer: Observer) -> Waiting:
         """Start the log."""
@@ -75,10 +75,10 @@ class ObservedRank:
             os.environ.pop(VARIABLE, None)  # Its children, such as loaders, are not ranks.
         if world_size == 1 or model.wrapper is None or dist.get_world_size(model.wrapper.process_group) != world_size:
             observer.inputs.stop()  # Workers that hold different parts of a model may share their batches.
-        telemetry = replace(self._telemetry, sample_limit=samples.limit_for(world_size))
+        probe = replace(self._probe, sample_limit=samples.limit_for(world_size))
         self._observer = observer
-        self._reporter = telemetry.reporter(observer.device, 0, None)
-        self._records = StepRecords(telemetry, self._reporter, observer)
+        self._reporter = probe.reporter(observer.device)
+        self._records = StepRecords(probe, self._reporter, observer)
         self._queues_until = time.perf_counter() + BACKLOG_SECONDS
         backend = dist.get_backend() if in_group else ""
         self._software = devices.name(observer.device), str(backend), str(torch.__version__)
@@ -118,12 +118,12 @@ class ObservedRank:
             log.warning(NOT_MEASURED, name.rank, self._folder, getattr(error, "strerror", None) or repr(error))
         finally:
             self._queues_until = 0.0
-            self._telemetry.sampler.stop()
+            self._probe.sampler.stop()
 
     def _write_until_exit(self, name: LogName, training_thread: int) -> None:
         """Write a record in each period. An error of the folder may pass."""
         seconds = min(IDLE_SECONDS, self._settings.stall_seconds / 2)
-        watch = IdleWatch(self._observer.clock, self._telemetry.sampler.loaders, platform.node(), seconds)
+        watch = IdleWatch(self._observer.clock, self._probe.sampler.loaders, platform.node(), seconds)
         place = (self._previous_attempt, name) if name.world_size > 1 else None
         writer = None
         has_warned = is_last = False
@@ -143,10 +143,10 @@ class ObservedRank:
 
     def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
         steps, _ = self._reporter.take(everything=True)
-        worker, sampled = self._reporter.take_details(is_last)
+        facts, sampled = self._reporter.take_details(is_last)
         other_work = self._optimizer_calls, self._observer.clock.last_evaluation
         _, idle = watch.poll(thread_to_show(training_thread), True, other_work)
-        yield Record(steps[:RECORD_STEPS], worker, sampled, idle, self._software if worker else None)
+        yield Record(steps[:RECORD_STEPS], facts, sampled, idle, self._software if facts else None)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])
         if is_last:

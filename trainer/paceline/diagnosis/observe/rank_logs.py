@@ -11,41 +11,38 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from itertools import count, takewhile
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-import msgspec
-
-from paceline.base.files import bounded_reading, private_writing
-from paceline.base.transport.messages import Message
+from paceline.base.files import private_writing
+from paceline.diagnosis.records.encoding import json_line
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
+from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.stalls.idle_report import IdleReport
-from paceline_core.errors import SpecError
-from paceline_core.failures.states import End
+from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.failures.states import ProcessEnd
 
 ATTEMPTS = "attempts"
 SEGMENT_BYTES = 4 << 20  # A segment ends with the record that reaches this size. A rank keeps its two newest.
 RECORD_BYTES = 4 << 20  # More than the largest record.
 RECORD_STEPS = 100
-READ_BYTES = 32 << 10  # From one log at a time, so that no rank gets far ahead of the others in the analysis.
 SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{1,9})\.jsonl")
 
 
-class Record(Message, frozen=True):
+@dataclass(frozen=True)
+class Record:
     """One line of a log. Even an empty one shows that its rank is alive."""
 
-    steps: list[ReportedStep] = msgspec.field(default_factory=list)
-    worker: ReportedWorker | None = None
+    steps: list[ReportedStep] = field(default_factory=list)
+    facts: WorkerFacts | None = None
     samples: ReportedSamples | None = None
     idle: IdleReport | None = None
     software: tuple[str, str, str] | None = None  # The device's name, the collective backend and torch's version.
     is_last: bool = False
-    end: End | None = None  # In the last record of a rank that fails.
-
-
-DECODER = msgspec.json.Decoder(Record)
+    end: ProcessEnd | None = None  # In the last record of a rank that fails.
+    worker: dict[str, Any] | None = None  # The facts, as 0.3.0 and earlier wrote them.
 
 
 class LogName(NamedTuple):
@@ -136,7 +133,7 @@ class LogWriter:
     def append(self, records: Iterable[Record]) -> None:
         """Append records. After an error, the next call writes the rest before it takes any of its own."""
         self._flush()
-        self._unwritten.extend(msgspec.json.encode(record) + b"\n" for record in records)
+        self._unwritten.extend(map(json_line, records))
         self._flush()
 
     def _flush(self) -> None:
@@ -155,46 +152,3 @@ class LogWriter:
                 self._is_within_record = bool(rest)
             finally:
                 os.close(descriptor)  # Only then must NFS show the data to other machines.
-
-
-class LogReader:
-    """A reader that follows one log. `has_more` is True if it stopped before the end, and `is_cut` within a record."""
-
-    def __init__(self, attempt: Path, name: LogName) -> None:
-        self.name = name
-        self.has_more = False
-        self.is_cut = False
-        self.has_skipped = False  # The writer removed a segment before it was read.
-        self._attempt = attempt
-        self._segment = 0
-        self._offset = 0
-
-    @property
-    def path(self) -> Path:
-        """Return the path of the current segment."""
-        return self._attempt / self.name.segment(self._segment)
-
-    def read(self, oldest: int) -> list[Record]:
-        """Return the next records. `oldest` is the oldest remaining segment. Raises SpecError or OSError."""
-        if self._offset >= SEGMENT_BYTES or self._segment < oldest:
-            self.has_skipped |= self._offset < SEGMENT_BYTES or self._segment + 1 < oldest
-            self._segment = max(self._segment + 1, oldest)
-            self._offset = 0
-        self.has_more = False
-        file = bounded_reading.open_regular(self._attempt, self.name.segment(self._segment))
-        if file is None:
-            return []
-        with file:
-            if os.fstat(file.fileno()).st_size < self._offset:
-                raise SpecError([f"{self.path}: has been truncated"])
-            file.seek(self._offset)
-            data = file.read(READ_BYTES) + file.readline(RECORD_BYTES)
-        # NFS shows zeros in place of data that has not arrived yet.
-        whole = data[: data.partition(b"\0")[0].rfind(b"\n") + 1]
-        self.is_cut = len(whole) < len(data)
-        self._offset += len(whole)
-        self.has_more = len(whole) >= READ_BYTES or self._offset >= SEGMENT_BYTES
-        try:
-            return DECODER.decode_lines(whole)
-        except (ValueError, msgspec.DecodeError) as error:
-            raise SpecError([f"{self.path}: is damaged, or is not a log of this Paceline version ({error})"]) from None

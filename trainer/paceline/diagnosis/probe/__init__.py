@@ -1,1 +1,1 @@
-"""Measure the phases of a worker's steps."""
+"""Measure the steps of a training inside the script's process. It starts in `probe.py`."""

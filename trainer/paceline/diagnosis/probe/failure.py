@@ -14,7 +14,7 @@ from typing import Any
 from paceline.base import json_text
 from paceline.diagnosis._torch import thread_stacks
 from paceline_core.errors import PeerLost
-from paceline_core.failures.states import TEXT_LENGTH, End
+from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 
 # The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON. In a
 # pod with more than three containers it then also cuts the end, so the fields that decide a restart come first.
@@ -50,7 +50,7 @@ def describe(error: BaseException) -> dict[str, str | bool]:
     }
 
 
-def end_of(error: BaseException) -> End:
+def end_of(error: BaseException) -> ProcessEnd:
     """Return the end of a process that dies of this error, without the error's text, which can hold secrets."""
     error = _behind(error)
     calls = traceback.walk_tb(error.__traceback__)
@@ -59,7 +59,7 @@ def end_of(error: BaseException) -> End:
         frames.append((error.filename, error.lineno, ""))
     line, call = thread_stacks.line_and_call(frames[::-1])
     if isinstance(error, SystemExit):
-        return End(error.code if isinstance(error.code, int) else 1, line=line)
+        return ProcessEnd(error.code if isinstance(error.code, int) else 1, line=line)
     kind = type(error).__name__
     text = f"{error} {error.__cause__}"
     missed_peer = (kind in STORE_ERRORS and "EADDRINUSE" not in text) or "monitoredBarrier" in text
@@ -68,7 +68,7 @@ def end_of(error: BaseException) -> End:
     lacks_device = kind == "OutOfMemoryError" or "error: out of memory" in text
     lacked = "host" if lacks_host else "device" if lacks_device else ""
     lost_loader = "is killed by signal: Killed" in text
-    return End(1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader)
+    return ProcessEnd(1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader)
 
 
 def broken_ring(error: BaseException) -> bool:
@@ -105,7 +105,7 @@ def write_results(outcome: str, path: str | None) -> None:
         return
     try:
         write_summary(json.loads(Path(path).read_text())["summary"], path, results=outcome)
-    except (OSError, ValueError, LookupError, TypeError):  # Only server 0 has a summary.
+    except (OSError, ValueError, LookupError, TypeError):  # Only the control server has a summary.
         with suppress(OSError):
             Path(path).write_text(json_text.dumps({"results": outcome}))
 

@@ -3,7 +3,7 @@
 import time
 
 from paceline.diagnosis.probe.phase_clock import Step
-from paceline_core.lifecycle.launch import Slowdown, Slowed
+from paceline_core.lifecycle.slowdown import Slowdown, Slowed
 
 OWN = ("data", "forward", "backward")  # The phases that a factor multiplies.
 

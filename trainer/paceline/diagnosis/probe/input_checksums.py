@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from paceline.base._torch.device import Readback
-from paceline.training.model.weight_checksum import checksums
+from paceline.base.parameters import checksums
 
 STEPS = 20  # The steps that a process samples.
 MAX_VALUES = 1000  # Per step. Sampling stops for a model that takes more, such as long lists.

@@ -1,18 +1,18 @@
 """Sample the forked processes of DataLoaders. Each has a thread that sleeps until the worker asks for its stack."""
 
+import json
 import os
 import signal
 import socket
 import threading
 import time
 from contextlib import suppress
+from dataclasses import asdict
 from enum import Enum, auto
 from functools import lru_cache
 
-import msgspec
-
 from paceline.base._torch.fail_safe import fail_safe
-from paceline.diagnosis._torch.code_sites import Site, StackReader
+from paceline.diagnosis._torch.code_sites import Owner, Site, StackReader
 
 DEPTH = 24  # The innermost frames that are sent.
 MAX_BYTES = 1 << 16
@@ -47,7 +47,7 @@ class LoaderSamples:
         if self._sockets is None:
             return ()
         now = time.perf_counter()
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress(OSError, ValueError):
             while True:
                 self._latest = _decode(self._sockets[0].recv(MAX_BYTES))
                 self._latest_at = now
@@ -83,9 +83,19 @@ def _answer(worker: socket.socket, thread: int) -> None:
             start = next((index + 1 for index, site in enumerate(stack) if site.function == WORKER_LOOP), len(stack))
             if start < len(stack) and stack[start].module != "multiprocessing.queues":
                 with suppress(OSError):
-                    worker.send(msgspec.msgpack.encode(stack[start:][-DEPTH:]), socket.MSG_DONTWAIT)
+                    worker.send(_encode(stack[start:][-DEPTH:]), socket.MSG_DONTWAIT)
+
+
+@lru_cache(maxsize=256)
+def _encode(stack: tuple[Site, ...]) -> bytes:
+    return json.dumps([asdict(site) | {"owner": site.owner.name} for site in stack]).encode()
 
 
 @lru_cache(maxsize=256)
 def _decode(data: bytes) -> tuple[Site, ...]:
-    return msgspec.msgpack.decode(data, type=tuple[Site, ...])
+    sites = []
+    for fields in json.loads(data):
+        fields["owner"] = Owner[fields["owner"]]
+        fields["loops"] = tuple(map(tuple, fields["loops"]))
+        sites.append(Site(**fields))
+    return tuple(sites)

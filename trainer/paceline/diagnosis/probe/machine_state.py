@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
@@ -14,11 +15,8 @@ import torch
 
 from paceline.base import cgroups
 from paceline.base._torch import device as devices
-from paceline.diagnosis.records.reported_step import ReportedWorker
-from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup
+from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, WorkerFacts
 
-CGROUPS = Path("/sys/fs/cgroup")
-OWN_CGROUPS = Path("/proc/self/cgroup")
 THROTTLING_SECONDS = 20.0  # The shares of throttling and of waiting for a CPU cover about this long.
 SHORTEST_SECONDS = 0.2  # The kernel counts idle time in ticks of 10 ms.
 SERVER_STEPS = 50  # The slowest server is the one that was slowest in most of these steps.
@@ -60,20 +58,28 @@ class MachineState:
 
     def set_up(self, **settings: Any) -> None:
         """Record fields of the script's `ScriptSetup`."""
-        self.script = self.script._replace(**settings)
+        self.script = replace(self.script, **settings)
 
     def step_ended(self, _: int) -> None:
         """Record which thread trains."""
         if self._thread is None:
             self._thread = threading.get_native_id(), torch.get_num_threads()
 
-    def read(self, device: torch.device, script: ScriptSetup, notes: tuple[str, ...]) -> ReportedWorker:
+    def read(self, device: torch.device) -> WorkerFacts:
         """Return the current state. A value that this machine does not offer is left out."""
         clock, limits = gpu_state(device)
-        server = statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None
-        more = self.repeats_batches, self._cpu_use(device), script, server, self._free_cpus()
-        return ReportedWorker(
-            self._node, self._stage or 0, self._throttled(), clock, limits, *more, self._blind_spot(), notes
+        return WorkerFacts(
+            node=self._node,
+            stage=self._stage or 0,
+            throttled=self._throttled(),
+            gpu_clock=clock,
+            gpu_limits=limits,
+            repeats_batches=self.repeats_batches,
+            cpu=self._cpu_use(device),
+            script=self.script,
+            slowest_server=statistics.mode(list(self.slowest_servers)) if self.slowest_servers else None,
+            free_cpus=self._free_cpus(),
+            blind_spot=self._blind_spot(),
         )
 
     def _blind_spot(self) -> str:
@@ -106,14 +112,14 @@ class MachineState:
         except (OSError, ValueError):
             return known
         seconds, ran, waited = _growth(self._scheduled, running / 1e9, waiting / 1e9)
-        return known._replace(threads=threads, running=ran / seconds, waiting=waited / seconds) if seconds else known
+        return replace(known, threads=threads, running=ran / seconds, waiting=waited / seconds) if seconds else known
 
     @cached_property
     def _cpus(self) -> int:
         return cgroups.cpus()
 
     def _throttled(self) -> float | None:
-        counts = cpu_periods(CGROUPS, OWN_CGROUPS)
+        counts = cgroups.cpu_periods()
         if counts is None:
             return None
         _, periods, throttled = _growth(self._periods, *counts)
@@ -127,24 +133,6 @@ def _growth(history: deque[tuple[float, float, float]], first: float, second: fl
     while len(history) > 2 and history[1][0] < now - THROTTLING_SECONDS:
         history.popleft()
     return [new - old for new, old in zip(history[-1], history[0], strict=True)]
-
-
-def cpu_periods(root: Path, own_cgroups: Path) -> tuple[int, int] | None:
-    """Return the scheduling periods under a CPU limit and the throttled ones, or None without a limit.
-
-    This reads cgroups v1 and v2. In a container, the root of a hierarchy may be the container's own group.
-    """
-    with suppress(OSError, ValueError):
-        for line in own_cgroups.read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers and "cpu" not in controllers.split(","):
-                continue
-            for folder in (root / controllers / path.lstrip("/"), root / controllers):
-                with suppress(OSError, KeyError):
-                    counts = dict(row.split() for row in (folder / "cpu.stat").read_text().splitlines())
-                    if int(counts["nr_periods"]):
-                        return int(counts["nr_periods"]), int(counts["nr_throttled"])
-    return None
 
 
 def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
@@ -165,8 +153,10 @@ def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
 
 @cache
 def _nvml_handle(device: torch.device) -> Any:
-    import pynvml  # Imported late, because trainings on CPUs do not need it.
-
+    try:
+        import pynvml  # Imported late, because trainings on CPUs do not need it.
+    except ImportError:  # The script's environment need not have it.
+        return None
     with suppress(pynvml.NVMLError):
         pynvml.nvmlInit()
         if (uuid := devices.uuid(device)) is not None:

@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary, finalize
 import torch
 from torch.optim import Optimizer
 
-from paceline.training.model.description import trained_parameters
+from paceline.base.parameters import trained_parameters
 
 MAX_PARTS = 10_000
 

@@ -19,7 +19,7 @@ from paceline.diagnosis.probe.input_checksums import InputChecksums
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.step_load import elements_in
 from paceline_core.errors import UsageError
-from paceline_core.lifecycle.launch import Slowed
+from paceline_core.lifecycle.slowdown import Slowed
 
 CAPTURED = (
     "optimizer.step() of a distributed model cannot be captured in a graph, because a replay would not exchange the "

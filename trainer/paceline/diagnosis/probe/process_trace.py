@@ -34,7 +34,7 @@ class ProcessTrace:
 
     replica: str
     steady_now: float  # The monotonic clock's reading at construction.
-    offset: float = 0.0  # Seconds to add to convert to the clock of server 0 or the coordinator.
+    offset: float = 0.0  # Seconds to add to convert to the clock of the control server.
     _steps: deque[tuple[int, Sequence[tuple[str, float]], float]] = field(default_factory=lambda: deque(maxlen=KEPT))
     _updates: deque[Update] = field(default_factory=lambda: deque(maxlen=KEPT))
 
@@ -42,7 +42,7 @@ class ProcessTrace:
         self._epoch = time.time() - self.steady_now
 
     def align(self, offset: float) -> None:
-        """Record how many seconds the clock of server 0 or the coordinator is ahead of this one."""
+        """Record how many seconds the clock of the control server is ahead of this one."""
         self.offset = offset
 
     def step(self, number: int, marks: Sequence[tuple[str, float]], end: float) -> None:

@@ -7,15 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.base.transport.messages import Number
+from paceline.base.json_text import Number
 from paceline.diagnosis.probe.reported_values import ReportedValues
-from paceline.diagnosis.probe.step_metrics import StepMetrics, StepRow
+from paceline.diagnosis.probe.step_rows import StepExporter, StepReports, StepRow
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
-from paceline_core.spec import Level
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline_core.diagnosis.measurements import WorkerFacts
 
-PERIOD_SECONDS = {Level.DETAILED: 0.5, Level.STANDARD: 2.0, Level.AGGREGATED: 5.0}
-EARLY_SECONDS = 60.0  # After these, no period is shorter than that of level Standard, because a report takes CPU time.
+SHORT_PERIOD = 0.5  # Seconds between reports.
+LONG_PERIOD = 2.0
+EARLY_SECONDS = 60.0  # After these, no period is shorter than LONG_PERIOD, because a report takes CPU time.
 DETAILS_PERIODS = 3  # Stacks and a worker's facts repeat, so sending them less often saves work.
 MORE_STEPS = (
     "the resumed script makes more than the %d steps that were passed to paceline.distribute(); if it counts its own "
@@ -40,19 +41,21 @@ class Reporter:
 
     def __init__(
         self,
-        step_metrics: StepMetrics,
-        level: Level,
+        reports: StepReports,
+        exporter: StepExporter,
+        period: float,
         total_steps: int | None,
-        describe: Callable[[], ReportedWorker],
+        describe: Callable[[], WorkerFacts],
         correction: TotalCorrection,
         read_memory: Callable[[int], bool | None] = lambda _: False,  # It gets the new steps; True means news.
     ) -> None:
         self._read_memory = read_memory
         self._describe = describe
-        self.period = PERIOD_SECONDS[level]
+        self.period = period
         self._declared_steps = total_steps
         self._correction = correction
-        self._step_metrics = step_metrics
+        self._reports = reports
+        self._exporter = exporter
         self._lock = threading.Lock()
         self._rows: list[StepRow] = []
         self._values: dict[str, Any] = {}
@@ -114,7 +117,7 @@ class Reporter:
         The last step stays while it may still get its loss, unless `everything` is True.
         """
         if time.monotonic() > self._early_until:
-            self.period = max(self.period, PERIOD_SECONDS[Level.STANDARD])
+            self.period = max(self.period, LONG_PERIOD)
         with self._lock:
             count = len(self._rows) - (not everything and self._awaits_loss())
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle()), count)
@@ -124,15 +127,21 @@ class Reporter:
             self._values = {}
         if rows and self._read_memory(len(rows)):  # Growth within one step is no leak.
             self._details_due = 0.0
-        return self._step_metrics.steps(rows), self._step_metrics.reported(values)
+        steps = self._reports.steps(rows)
+        self._exporter.export_steps(rows, steps)
+        numbers = {name: Number(value) for name, value in values.items()}
+        self._exporter.export_values(numbers)
+        return steps, numbers
 
-    def take_details(self, everything: bool) -> tuple[ReportedWorker | None, ReportedSamples | None]:
+    def take_details(self, everything: bool) -> tuple[WorkerFacts | None, ReportedSamples | None]:
         """Return the worker's facts and the sampled stacks of the steps that were taken, if they are due."""
         if not everything and time.monotonic() < self._details_due:
             return None, None
-        if self._step_metrics.latest:  # Some facts are known only after a step.
+        if self._reports.latest:  # Some facts are known only after a step.
             self._details_due = time.monotonic() + DETAILS_PERIODS * self.period
-        return self._describe(), self._step_metrics.take_samples()
+        facts = self._describe()
+        self._exporter.export_facts(facts)
+        return facts, self._reports.take_samples()
 
     def _awaits_loss(self) -> bool:
         """Return True if the last step may still get its loss. Others are sent promptly, in case of a kill."""

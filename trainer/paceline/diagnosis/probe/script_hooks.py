@@ -17,14 +17,14 @@ from paceline.base._torch import autograd, sharding
 from paceline.base._torch import device as devices
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.optimizer_hooks import on_any_step
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis._torch import collective_waits, entry_points
 from paceline.diagnosis.probe.collective_waits import CollectiveWaits
 from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.timed_passes import TimedPasses, is_trainable
 from paceline.diagnosis.probe.wait_time import Waiting
-from paceline.training.model.description import trained_parameters
 
 BLIND_STEPS = 3  # A blind spot is reported once it has applied to this many steps in a row.
 
@@ -57,10 +57,10 @@ class ScriptHooks:
     With `process`, a process that it forks is never measured in its place.
     """
 
-    def __init__(self, telemetry: WorkerTelemetry, listener: StepListener, process: int | None = None) -> None:
+    def __init__(self, probe: Probe, listener: StepListener, process: int | None = None) -> None:
         self.waits: CollectiveWaits | None = None
-        self._telemetry = telemetry
-        self._clock = telemetry.clock
+        self._probe = probe
+        self._clock = probe.clock
         self._listener = listener
         self._process = process
         self._device = torch.device("cpu")
@@ -92,7 +92,7 @@ class ScriptHooks:
 
     def start(self, model: TrainedModel) -> None:
         """Start measuring in the calling thread."""
-        telemetry = self._telemetry
+        probe = self._probe
         self._process = os.getpid()
         self._calls = OptimizerCalls(
             is_alone=not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1
@@ -103,18 +103,18 @@ class ScriptHooks:
         # An offloaded optimizer holds copies on the CPU, so the model's own device counts too.
         candidates = [each.device for each in (*model.parameters[:1], *islice(module.parameters(), 1))]
         self._device = max(candidates, key=devices.has_streams, default=self._device)
-        observer = Observer(None, self._device, self._clock, telemetry.injected_delay)
+        observer = Observer(None, self._device, self._clock, probe.injected_delay)
         self._read_layout()
         waiting = self._listener.started(model, observer)
         self._has_started = True
         self._clock.end_step()  # The script's setup is not part of its first step.
-        telemetry.loaders.step_ended()
+        probe.loaders.step_ended()
         if model.parameters:
             self.waits = CollectiveWaits(self._clock, waiting, self._device)
             self._passes = TimedPasses(observer, waiting, self.waits)
 
     @fail_safe("the first model")
-    def _module_called(self, arguments: tuple[Any, ...], _: Any) -> entry_points.End:
+    def _module_called(self, arguments: tuple[Any, ...], _: Any) -> entry_points.AfterCall:
         if self._first_module() is None and torch.is_grad_enabled() and is_trainable(arguments[0]):
             self._first_module = ref(arguments[0])  # A script may try a model, and discard it.
         return lambda _: None
@@ -122,12 +122,12 @@ class ScriptHooks:
     @fail_safe("pipeline stages")
     def _read_layout(self) -> None:
         if (grid := getattr(sys.modules.get("deepspeed.runtime.pipe.p2p"), "_grid", None)) is not None:
-            self._telemetry.machine.set_stage(int(grid.get_stage_id()))
+            self._probe.machine.set_stage(int(grid.get_stage_id()))
         state = sys.modules.get("megatron.core.parallel_state")
         if state is not None and state.model_parallel_is_initialized():
-            self._telemetry.machine.set_stage(int(state.get_pipeline_model_parallel_rank()))
+            self._probe.machine.set_stage(int(state.get_pipeline_model_parallel_rank()))
             if state.get_tensor_model_parallel_rank():
-                self._telemetry.machine.mark_repeating_batches()
+                self._probe.machine.mark_repeating_batches()
 
     @fail_safe("steps")
     def _before_step(self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
@@ -167,10 +167,10 @@ class ScriptHooks:
         if self._counts:
             self._counts = False
             self.waits.step_ended()
-            machine = self._telemetry.machine
+            machine = self._probe.machine
             machine.has_untimed_waits = self.waits.untimed_steps >= BLIND_STEPS
             machine.sends_to_peers = self.waits.sending_steps >= BLIND_STEPS
-            self._telemetry.count_samples(self._telemetry.loaders.samples)
+            self._probe.count_samples(self._probe.loaders.samples)
             self._listener.step_ended()
         elif self._clock.phase == "apply":
             self._clock.enter("other")

@@ -11,10 +11,9 @@ from paceline.base._torch.device import Readback
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis.probe.phase_clock import Step
 from paceline.diagnosis.probe.phase_hooks import Observer
+from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.reporter import Reporter
-from paceline.diagnosis.probe.step_metrics import LastStep, StepRow
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
-from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.probe.step_rows import LastStep, StepRow
 
 NORM_SECONDS = 5.0  # The interval between samples of the gradient norm, which costs a pass over the gradients.
 
@@ -22,13 +21,13 @@ NORM_SECONDS = 5.0  # The interval between samples of the gradient norm, which c
 class StepRecords:
     """The recorder of finished steps. It does as little as possible, because it runs in the training thread."""
 
-    def __init__(self, telemetry: WorkerTelemetry, reporter: Reporter, observer: Observer) -> None:
-        self._metrics = telemetry.metrics
-        self._clock = telemetry.clock
-        self._injected_delay = telemetry.injected_delay
-        self._trace = telemetry.trace
-        self._load = telemetry.load
-        self._after_step = telemetry.after_step
+    def __init__(self, probe: Probe, reporter: Reporter, observer: Observer) -> None:
+        self._samples_norm = probe.samples_norm
+        self._clock = probe.clock
+        self._injected_delay = probe.injected_delay
+        self._trace = probe.trace
+        self._load = probe.load
+        self._after_step = probe.after_step
         self._reporter = reporter
         self._observer = observer
         self._norm_at = 0.0
@@ -89,7 +88,7 @@ class StepRecords:
 
         With a GradScaler, the norm is unscaled, and is not sampled in a skipped step.
         """
-        if time.monotonic() < self._norm_at or self._metrics.level is not metrics.DETAILED:
+        if time.monotonic() < self._norm_at or not self._samples_norm:
             return
         self._norm_at = time.monotonic() + NORM_SECONDS
         found_inf = getattr(optimizer, "found_inf", None)

@@ -10,7 +10,7 @@ import torch
 
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis._torch import entry_points
-from paceline.diagnosis._torch.entry_points import End
+from paceline.diagnosis._torch.entry_points import AfterCall
 from paceline.diagnosis.probe.loader_samples import LoaderSamples, LoaderState
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.step_load import first_part, samples_in
@@ -55,7 +55,7 @@ class TimedLoaders:
         self._stepped_at = self._clock.since
 
     @fail_safe("data loading")
-    def _start(self, arguments: tuple[Any, ...], _: Any) -> End | None:
+    def _start(self, arguments: tuple[Any, ...], _: Any) -> AfterCall | None:
         if not (self._clock.is_training_thread() and getattr(arguments[0], "num_workers", 0) > 0):
             return None
         return self._begin(LoaderState.REFILLING, torch.is_grad_enabled())  # Unless it creates an iterator.
@@ -80,7 +80,7 @@ class TimedLoaders:
             iteration.state = LoaderState.REFILLING
 
     @fail_safe("data loading")
-    def _draw(self, arguments: tuple[Any, ...], _: Any) -> End | None:
+    def _draw(self, arguments: tuple[Any, ...], _: Any) -> AfterCall | None:
         clock = self._clock
         iteration = self._iteration(arguments[0])
         if not clock.is_training_thread():
@@ -102,7 +102,7 @@ class TimedLoaders:
         return partial(self._drawn, end, is_timed)
 
     @fail_safe("data loading")
-    def _drawn(self, end: End, is_timed: bool, batch: Any) -> None:
+    def _drawn(self, end: AfterCall, is_timed: bool, batch: Any) -> None:
         end(None)
         if batch is None:
             self._clock.is_evaluating = False
@@ -113,7 +113,7 @@ class TimedLoaders:
             self.is_unpinned = type(part) is torch.Tensor and part.is_cpu and not part.is_pinned()
 
     @fail_safe("data loading")
-    def _shut_down(self, arguments: tuple[Any, ...], _: Any) -> End | None:
+    def _shut_down(self, arguments: tuple[Any, ...], _: Any) -> AfterCall | None:
         iteration = self._iterations.pop(arguments[0], None)
         if iteration is None or not self._clock.is_training_thread():
             return None
@@ -123,7 +123,7 @@ class TimedLoaders:
     def _iteration(self, iterator: Any) -> Iteration:
         return self._iterations.get(iterator) or self._iterations.setdefault(iterator, Iteration())
 
-    def _begin(self, state: LoaderState, is_timed: bool) -> End:
+    def _begin(self, state: LoaderState, is_timed: bool) -> AfterCall:
         self._loaders.state = state
         if is_timed := is_timed and self._clock.phase != "data":
             self._clock.enter("data")

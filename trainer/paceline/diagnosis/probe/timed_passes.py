@@ -9,7 +9,7 @@ import torch
 from paceline.base._torch import autograd
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis._torch import entry_points
-from paceline.diagnosis._torch.entry_points import End
+from paceline.diagnosis._torch.entry_points import AfterCall
 from paceline.diagnosis.probe.collective_waits import CollectiveWaits
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.wait_time import Waiting
@@ -36,7 +36,7 @@ class TimedPasses:
         entry_points.observe(entry_points.BACKWARD, self._backward, nested=True)
 
     @fail_safe("forward passes")
-    def _forward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+    def _forward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> AfterCall | None:
         clock = self._clock
         if not clock.is_training_thread():
             return None
@@ -65,7 +65,7 @@ class TimedPasses:
         return self._trainable[key]
 
     @fail_safe("backward passes")
-    def _backward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> End | None:
+    def _backward(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> AfterCall | None:
         clock = self._clock
         accumulates = keywords.get("accumulate_grad", True)  # torch.autograd.grad does not.
         may_wait = self.uses_ddp and accumulates

@@ -1,38 +1,43 @@
 """A worker's sampled stacks as it reports them. File and function names are untrusted text."""
 
+from __future__ import annotations
+
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain, repeat
 from typing import Annotated
 
-import msgspec
-
 from paceline.base.terminal.text import printable
-from paceline.base.transport.messages import Count, Message
+from paceline_core import lazy_bounds as bounds
 from paceline_core.diagnosis.findings import Location
 from paceline_core.diagnosis.measurements import Phase
-from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES, Activity, Line, Part, Samples, Stack
+from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES, Activity, Frames, Line, Part, Samples, Stack
 
 NAME_LENGTH = 120  # Characters.
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
-Frames = Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_DEPTH)]
-Place = tuple[str, Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)], str]
-BOUNDED = msgspec.Meta(max_length=MAX_ENTRIES)
+StackState = tuple[Phase, Activity, bool, bool]
 
 
-class ReportedSamples(Message, frozen=True):
+@dataclass(frozen=True, slots=True)
+class ReportedSamples:
     """A `Samples` on the wire."""
 
-    steps: Count
-    seconds: Seconds
-    lines: Annotated[list[tuple[Part, Activity, Place | None, str, Seconds]], BOUNDED]
-    stacks: Annotated[list[tuple[Frames, Seconds]], BOUNDED]
+    steps: bounds.LongCount
+    seconds: bounds.Seconds
+    lines: Annotated[
+        list[tuple[Part, Activity, tuple[str, bounds.LineNumber, str] | None, str, bounds.Seconds]],
+        bounds.Meta(max_length=MAX_ENTRIES),
+    ]
+    stacks: Annotated[
+        list[tuple[Annotated[Frames, bounds.Meta(max_length=MAX_DEPTH)], bounds.Seconds]],
+        bounds.Meta(max_length=MAX_ENTRIES),
+    ]
     # The rest of each `Stack`.
-    states: Annotated[list[tuple[Phase, Activity, bool, bool]], BOUNDED] = msgspec.field(default_factory=list)
-    phases: dict[Phase, Seconds] = msgspec.field(default_factory=dict)
+    states: Annotated[list[StackState], bounds.Meta(max_length=MAX_ENTRIES)] = field(default_factory=list)
+    phases: dict[Phase, bounds.Seconds] = field(default_factory=dict)
     is_on_device: bool = False
 
     @classmethod
-    def of(cls, samples: Samples) -> "ReportedSamples":
+    def of(cls, samples: Samples) -> ReportedSamples:
         """Return the message for these samples."""
         lines = [
             (part, activity, (_name(at.file), at.line, _name(at.function)) if at else None, _name(call), seconds)

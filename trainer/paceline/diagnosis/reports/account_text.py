@@ -2,7 +2,7 @@
 
 from paceline.diagnosis.reports.formatting import duration
 from paceline_core.diagnosis.account import Account, Entry, Resource
-from paceline_core.diagnosis.analysis import WARM_UP_STEPS
+from paceline_core.diagnosis.measurements import WARM_UP_STEPS
 from paceline_core.status import GoodputStatus
 
 SHOWN_SHARE = 0.03

@@ -6,13 +6,14 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
-from paceline.base.terminal.text import printable
+from paceline.base.terminal.text import printable, printable_lines
 from paceline_core.bounds import GREATEST, MAX_COUNT
 from paceline_core.errors import SpecError
 from paceline_core.status import Status, WorkerStatus
 
 MAX_ROWS = 40  # Maximum rows in the worker table.
 MESSAGE_CHARACTERS = 2000
+TRACEBACK_LINES = 200
 MESSAGES = frozenset({"message", "error", "evidence", "advice", "node", "notes"})  # Fields that may be that long.
 SCRIPT_VALUES = frozenset({"loss", "reported"})  # Fields that may hold any float.
 Part = TypeVar("Part")
@@ -39,7 +40,7 @@ class Answer(BaseModel):
 def read(data: Any, where: str) -> Status:
     """Parse a status response from the source named `where`. Raises SpecError if it is invalid."""
     try:
-        return cast(Status, _displayable(Status.from_json(data)))
+        return displayable(Status.from_json(data))
     except ValueError as error:
         raise SpecError([f"{where}: returned an invalid status ({printable(str(error))})"]) from None
 
@@ -47,17 +48,23 @@ def read(data: Any, where: str) -> Status:
 def read_part(kind: type[Part], data: Any) -> Part:
     """Parse a part of a status that another document holds. Raises ValueError if it is invalid."""
     try:
-        return cast(Part, _displayable(msgspec.convert(data, kind)))
+        return displayable(msgspec.convert(data, kind))
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from None
 
 
-def _displayable(value: Any, field: str = "") -> Any:
+def displayable(value: Part) -> Part:
     """Return a copy of a decoded value with short, printable texts, and with None for measurements out of range."""
+    return cast(Part, _displayable(value, ""))
+
+
+def _displayable(value: Any, field: str) -> Any:
     if value is None or isinstance(value, int):
         return value
     if isinstance(value, float):
         return value if field in SCRIPT_VALUES else _known(value)
+    if isinstance(value, str) and field == "traceback":
+        return printable_lines(value, TRACEBACK_LINES)
     if isinstance(value, str):
         return printable(value, MESSAGE_CHARACTERS) if field in MESSAGES else printable(value)
     if isinstance(value, dict):

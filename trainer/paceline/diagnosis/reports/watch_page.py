@@ -1,4 +1,4 @@
-"""The web page for watching a training, and its links to the logs. Served by shard 0 or the coordinator."""
+"""The web page for watching a training, and its links to the logs. Served by the control server."""
 
 import re
 import time

@@ -9,7 +9,7 @@ from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.hangs import Waits
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Cause, Explanation
+from paceline_core.failures.states import Explanation, FailureCause
 from paceline_core.reporting.number_ranges import ranges
 from paceline_core.status import StallStatus
 
@@ -31,7 +31,7 @@ class Stall:
     @property
     def hung(self) -> tuple[int, ...]:
         """Return the workers that are stuck, which may be their machines' fault."""
-        return self.explanation.workers if self.explanation.cause == Cause.HANG else ()
+        return self.explanation.workers if self.explanation.cause == FailureCause.HANG else ()
 
     def differs_from(self, other: "Stall | None") -> bool:
         """Return True if this is news after the other stall."""

@@ -36,10 +36,10 @@ TEXT = "text/plain; charset=utf-8"
 PATHS = {  # Content type by path. Each process serves a subset of these.
     "/metrics": CONTENT_TYPE_LATEST,
     "/trace": "application/json",
-    "/stacks": "application/json",  # Workers, and shard 0 or the coordinator for those that cannot answer.
-    "/status": "application/json",  # Shard 0 and the coordinator only.
-    "/code": "application/json",  # Shard 0 and the coordinator only.
-    "/": HTML,  # Shard 0 and the coordinator only.
+    "/stacks": "application/json",  # Workers, and the control server for those that cannot answer.
+    "/status": "application/json",  # The control server only.
+    "/code": "application/json",  # The control server only.
+    "/": HTML,  # The control server only.
 }
 MAX_REQUESTS = 64  # Concurrent requests.
 REQUEST_SECONDS = 1.0  # Above that limit, the oldest requests are dropped once they are this old.

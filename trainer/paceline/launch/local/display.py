@@ -19,11 +19,10 @@ from paceline.diagnosis.reports import account_text, formatting
 from paceline.diagnosis.reports import status_answer as answers
 from paceline.diagnosis.reports.status_answer import selection
 from paceline.diagnosis.reports.worker_table import legend, table
-from paceline_core.diagnosis.account import Account
-from paceline_core.diagnosis.findings import Finding
 from paceline_core.errors import SpecError
 from paceline_core.reporting import shortfalls
-from paceline_core.status import GoodputStatus, LossNotFinite, Status, Verdict
+from paceline_core.result import Result
+from paceline_core.status import Status
 
 # When the output is not a terminal, the interval between progress lines starts at PLAIN_SECONDS and grows by one second
 # every GROWS_SECONDS, up to MAX_PLAIN_SECONDS.
@@ -55,7 +54,7 @@ class Display(Protocol):
     def failure(self, failure: Mapping[str, Any]) -> None:
         """Show why the run failed."""
 
-    def result(self, result: Mapping[str, Any]) -> None:
+    def result(self, result: Result) -> None:
         """Show the final result."""
 
 
@@ -143,7 +142,7 @@ class TextDisplay:
         if failure["victims"]:
             self._print(f"[dim]stopped as a result: {', '.join(failure['victims'])}[/]")
 
-    def result(self, result: Mapping[str, Any]) -> None:
+    def result(self, result: Result) -> None:
         """Print the final table and the summary."""
         self._end_live()
         if self._last and any(w.step for w in self._last.workers):
@@ -204,9 +203,9 @@ class JsonDisplay:
         """Emit a `failure` event."""
         self._emit("failure", failure)
 
-    def result(self, result: Mapping[str, Any]) -> None:
+    def result(self, result: Result) -> None:
         """Emit a `result` event."""
-        self._emit("result", result)
+        self._emit("result", result.to_json())
 
     def _emit(self, event: str, value: Mapping[str, Any]) -> None:
         with self._lock:
@@ -249,46 +248,41 @@ def one_line(status: Status) -> str:
     return ", ".join(parts)
 
 
-def summary(result: Mapping[str, Any]) -> list[str]:
+def summary(result: Result) -> list[str]:
     """Return the lines that are printed at the end of a run."""
-    when = "in" if result["result"] == "Succeeded" else "after"
-    lines = [f"{result['result']} {when} {result['duration_seconds']:.1f} s"]
-    if result.get("account"):
-        spent = answers.read_part(GoodputStatus, result["goodput"]) if result.get("goodput") else None
-        steps = max((worker.get("step", 0) for worker in result["workers"]), default=0)
-        lines += account_text.lines(answers.read_part(Account, result["account"]), steps, spent)
-    reported = {k: v for k, v in result["reported"].items() if k != "loss"}
-    lines += [f"{name} {formatting.figure(value)}" for name, value in reported.items()]
+    when = "in" if result.result == "Succeeded" else "after"
+    lines = [f"{result.result} {when} {result.duration_seconds:.1f} s"]
+    if result.account is not None:
+        steps = max((worker.step for worker in result.workers), default=0)
+        lines += account_text.lines(answers.displayable(result.account), steps, answers.displayable(result.goodput))
+    lines += [f"{name} {formatting.figure(value)}" for name, value in result.reported.items() if name != "loss"]
     lines += [
         f"{worker}: gradients were not finite in {steps} steps, whose updates were skipped"
-        for worker, steps in (result.get("gradients_not_finite") or {}).items()
+        for worker, steps in result.gradients_not_finite.items()
     ]
-    non_finite = result.get("loss_not_finite")
-    loss = answers.read_part(LossNotFinite, non_finite) if non_finite else None
-    lines += formatting.not_finite(loss, result.get("weights_not_finite"))
-    lines += shortfalls.describe(
-        result.get("skipped_updates", 0), result.get("failed_saves", 0), result.get("save_error")
+    lines += formatting.not_finite(answers.displayable(result.loss_not_finite), result.weights_not_finite)
+    lines += shortfalls.describe(result.skipped_updates, result.failed_saves, result.save_error)
+    lines += [quarantine.message for quarantine in result.quarantined]
+    lines += [f"warning: {message}" for message in result.warnings]
+    if result.strategy is not None and result.explanation is None:
+        lines += _findings(result, result.strategy)
+    if result.weights_sha256:
+        lines.append(f"weights {result.folder}/weights.safetensors (SHA-256 {result.weights_sha256})")
+    page = f"{own_command()} report {shlex.quote(result.folder)}"
+    lines.append(f"the run's files are in {result.folder}; for an HTML report: {page}")
+    if result.explanation is not None:
+        lines.append(f"{result.result}: {result.explanation.message}")
+    return lines
+
+
+def _findings(result: Result, strategy: str) -> list[str]:
+    found = formatting.diagnosis(
+        answers.displayable(result.findings), answers.displayable(result.verdict), strategy, past=True
     )
-    lines += [entry["message"] for entry in result.get("quarantined") or ()]
-    lines += [f"warning: {message}" for message in result.get("warnings", ())]
-    explanation = result.get("explanation")
-    lines += _findings(result) if "strategy" in result and not explanation else []
-    if result["weights_sha256"]:
-        lines.append(f"weights {result['folder']}/weights.safetensors (SHA-256 {result['weights_sha256']})")
-    page = f"{own_command()} report {shlex.quote(result['folder'])}"
-    lines.append(f"the run's files are in {result['folder']}; for an HTML report: {page}")
-    return [*lines, f"{result['result']}: {explanation['message']}"] if explanation else lines
-
-
-def _findings(result: Mapping[str, Any]) -> list[str]:
-    findings = [answers.read_part(Finding, finding) for finding in result.get("findings", ())]
-    verdict = answers.read_part(Verdict, result["verdict"]) if result["verdict"] else None
-    found = formatting.diagnosis(findings, verdict, result["strategy"], past=True)
     lines = []
     for statement, advice in found:
         lines += [statement, f"  {advice}"] if advice else [statement]
-    if formatting.may_say_nobody(found, result["strategy"]) and result["result"] == "Succeeded":
-        workers = result["workers"]
-        rounds = sum(worker.get("last_arrivals") or 0 for worker in workers)
-        lines.append(formatting.nobody(result["strategy"], len(workers), rounds, past=True))
+    if formatting.may_say_nobody(found, strategy) and result.result == "Succeeded":
+        rounds = sum(worker.last_arrivals or 0 for worker in result.workers)
+        lines.append(formatting.nobody(strategy, len(result.workers), rounds, past=True))
     return lines

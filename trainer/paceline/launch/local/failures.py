@@ -10,8 +10,9 @@ from paceline.launch.local.replica import Replica
 from paceline.launch.local.restarts import LOADER_LOST, killed
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Cause, End, Explanation
+from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
 from paceline_core.lifecycle import restart_policy
+from paceline_core.result import Failure
 from paceline_core.status import Status
 
 PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+)(?:, in (.*))?$', re.MULTILINE)
@@ -50,14 +51,14 @@ def _process(replica: Replica, status: Status) -> Process:
     step = (worker and worker.step) or None
     if not replica.code() or replica.stopped_by_runner:
         # In other scripts, Paceline's own errors name a worker that ends too early.
-        return Process(rank, step=step, end=End(0) if replica.code() == 0 and status.native else None)
+        return Process(rank, step=step, end=ProcessEnd(0) if replica.code() == 0 and status.native else None)
     failure = replica.failure()
     kind, message = failure["kind"], " ".join(failure["message"].split())[:REPORT_LENGTH]
     printed = message.partition(":")[0]  # Without a record, the message is a traceback's last line or the exit code.
     error = kind or ("" if " " in printed else printed)
     frames = [(file, int(line), name) for file, line, name in PRINTED_FRAME.findall(failure["traceback"])]
     line, call = thread_stacks.line_and_call(frames[::-1] if error and rank is not None else ())
-    end = End(
+    end = ProcessEnd(
         replica.code(),
         error,
         failure.get("line", line) if rank is not None else "",
@@ -71,11 +72,12 @@ def _process(replica: Replica, status: Status) -> Process:
     return Process(rank, None, step, None, end, memory, f"{replica.name} {report}")
 
 
-def explanation_of(failure: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a failure's explanation. One that the runner itself detected explains itself."""
-    return failure.get("explanation") or asdict(
-        Explanation(Cause.UNKNOWN, f"{failure['replica']}: {failure['message']}")
-    )
+def recorded(failure: Mapping[str, Any]) -> Failure:
+    """Return a failure as the result holds it. One that the runner itself detected explains itself."""
+    own = failure.get("explanation")
+    summary = f"{failure['replica']}: {failure['message']}"
+    explanation = Explanation(**own) if own else Explanation(FailureCause.UNKNOWN, summary)
+    return Failure(**{**failure, "victims": tuple(failure["victims"]), "explanation": explanation})
 
 
 def runner_failure(replica: str, message: str) -> dict[str, Any]:

@@ -21,7 +21,8 @@ from paceline.training.checkpoint.storage.checkpoint_folder import Folder
 from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline_core import modes
 from paceline_core.errors import PacelineError, ReplayError, SpecError, UsageError
-from paceline_core.lifecycle.launch import Role, Slowdown, replicas
+from paceline_core.lifecycle.launch import Role, replicas
+from paceline_core.lifecycle.slowdown import Slowdown
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER, Container, expanded

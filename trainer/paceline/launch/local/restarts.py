@@ -14,7 +14,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -36,29 +36,19 @@ from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folde
 from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.errors import CheckpointDamaged, PacelineError
-from paceline_core.failures.states import Cause
+from paceline_core.failures.states import FailureCause
 from paceline_core.lifecycle import restart_policy
 from paceline_core.lifecycle.restart_policy import NEEDS_REPLACEMENT
+from paceline_core.result import Restart
 
 LOGS = "logs"
 UNSEEN_CAUSES = (
-    Cause.HANG,
-    Cause.MISMATCH,
-    Cause.OUT_OF_MEMORY,
+    FailureCause.HANG,
+    FailureCause.MISMATCH,
+    FailureCause.OUT_OF_MEMORY,
 )  # The failed process's own message does not show these.
 # The wording of torch's error.
 LOADER_LOST = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
-
-
-@dataclass(frozen=True)
-class Restart:
-    """One restart, of a single replica or of all of them."""
-
-    replica: str
-    message: str
-    alone: bool
-    step: int | None = None  # The checkpoint step that all resumed from; None if from scratch or `alone`.
-    seconds: float = 0.0  # Time since the start of the run.
 
 
 class RunHistory:
@@ -275,7 +265,7 @@ class RunHistory:
                 self._begins_at = previous[1].step
 
     def goodput(self, last: Mapping[str, Any] | None) -> dict[str, Any] | None:
-        """Return the whole run's goodput, from server 0's final report (`last`) and those of earlier attempts."""
+        """Return the whole run's goodput, from the `last` report of this attempt and those of earlier ones."""
         if last is None:
             return None
         seconds = self.seconds()

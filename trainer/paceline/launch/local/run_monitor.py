@@ -14,18 +14,18 @@ from paceline.launch.local.machine_log import MachineLog
 from paceline.launch.local.replica import Replica
 from paceline.launch.local.restarts import RunHistory, killed, needs_replacement
 from paceline.launch.local.run_processes import Interrupts, RunProcesses
-from paceline.launch.local.run_result import RunResult
+from paceline.launch.local.run_result import ResultWriter
 from paceline.launch.stopped_processes import StoppedProcesses
 from paceline.training.checkpoint.manifest import CheckpointTooNew
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 
 TICK_SECONDS = 0.1
 POLL_SECONDS = 0.5
-# After an attempt's first minute, the workers report less often, and each status costs server 0 an analysis.
+# After an attempt's first minute, the workers report less often, and each status costs the control server an analysis.
 EARLY_SECONDS = 60.0
 LATER_POLL_SECONDS = 2.0
-STATUS_SECONDS = 5.0  # Timeout for server 0 to report whether a worker can be replaced individually.
-FIRST_STATUS_SECONDS = 60.0  # The same timeout while server 0 is starting, measured from its start.
+STATUS_SECONDS = 5.0  # Timeout for the control server to report whether a worker can be replaced individually.
+FIRST_STATUS_SECONDS = 60.0  # The same timeout while the control server is starting, measured from its start.
 # Timeouts for the servers to exit after the last worker. The longer one applies if all workers joined, because the
 # servers then have weights to write.
 UNJOINED_SECONDS = 60.0
@@ -148,7 +148,7 @@ class RunMonitor:
         status = self._last_status()
         if status:
             self._show_progress(status)
-        return RunResult(self._history, self._display, self._interrupts, self._failure).write(status or {})
+        return ResultWriter(self._history, self._display, self._interrupts, self._failure).write(status or {})
 
     def _failed(self) -> bool:
         """Replace lost processes where possible. If a failure ends this attempt, record it and return True."""
@@ -330,7 +330,7 @@ class RunMonitor:
             self._show_progress(status)
 
     def _fetch_status(self) -> dict[str, Any] | None:
-        """Fetch server 0's current status. Return None if a server has exited or the request times out."""
+        """Fetch the control server's current status. Return None if a server has exited or the request times out."""
         servers = [r for r in self._processes.replicas if not r.is_worker]
         limit = time.monotonic() + STATUS_SECONDS
         if self._polled < self._began:
@@ -353,7 +353,7 @@ class RunMonitor:
                 self._display.note(f"the progress cannot be shown: {error!r}")
 
     def _last_status(self) -> dict[str, Any] | None:
-        """Return the status that server 0 wrote on exit, or else the last one polled."""
+        """Return the status that the control server wrote on exit, or else the last one polled."""
         try:
             status: dict[str, Any] = json.loads((self._request.folder / "status.json").read_text())
         except (OSError, ValueError):

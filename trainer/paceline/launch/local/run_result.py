@@ -2,25 +2,28 @@
 
 import os
 import platform
-from dataclasses import asdict
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from paceline.base import json_text
 from paceline.base.files.patient_log import retry_on_full_disk
 from paceline.base.terminal import slow_work
 from paceline.launch.local.display import Display
-from paceline.launch.local.failures import explanation_of, runner_failure
+from paceline.launch.local.failures import recorded, runner_failure
 from paceline.launch.local.restarts import RunHistory
 from paceline.launch.local.run_processes import Interrupts
+from paceline_core.result import Result
+from paceline_core.status import GoodputStatus, Status
 
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 
 
-class RunResult:
-    """The result of a run. The run still fails if its weights or result.json cannot be written."""
+class ResultWriter:
+    """The writer of a run's result. The run still fails if its weights or result.json cannot be written."""
 
     def __init__(
         self, history: RunHistory, display: Display, interrupts: Interrupts, failure: dict[str, Any] | None
@@ -55,53 +58,58 @@ class RunResult:
             self._display.failure(self._failure)
         summary = self._summary(result, status, weights)
         try:
-            text = json_text.dumps(summary, indent=1) + "\n"
+            text = json_text.dumps(summary.to_json(), indent=1) + "\n"
             path = self._request.folder / "result.json"
             retry_on_full_disk(partial(path.write_text, text), lambda: result == "Failed" or self._interrupts.once())
         except OSError as error:
-            summary |= {"result": "Failed", "exit_code": EXIT["Failed"]}
+            summary.result = "Failed"
+            summary.exit_code = EXIT["Failed"]
             self._display.failure(runner_failure("paceline", f"{self._request.folder} cannot be written: {error}"))
         self._display.result(summary)
-        return int(summary["exit_code"])
+        return EXIT[summary.result]
 
-    def _summary(self, result: str, status: dict[str, Any], weights: str | None) -> dict[str, Any]:
+    def _summary(self, result: str, polled: dict[str, Any], weights: str | None) -> Result:
         request = self._request
-        resumed = self._history.first_request.resume
-        workers = status.get("workers", [])
+        history = self._history
+        resumed = history.first_request.resume
+        status = self._parsed(polled)
         if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
-            workers = [{**worker, "state": "finished"} for worker in workers]
-        return {
-            "result": result,
-            "exit_code": EXIT[result],
-            "training": request.training.metadata.name,
-            "topology": str(request.training.spec.topology),
-            "strategy": request.training.spec.mode,
-            "started": self._history.started.isoformat(timespec="seconds"),
-            "duration_seconds": self._history.seconds(),
-            "restarts": [asdict(restart) for restart in self._history.restarts],
-            "version": status.get("version", 0),
-            "applied_updates": status.get("applied_updates", 0),
-            **self._history.shortfalls(status),
-            "save_error": (status.get("checkpoint") or {}).get("error"),
-            "workers": workers,
-            "account": status.get("account"),
-            "findings": status.get("overall_findings", []),
-            "verdict": status.get("overall_verdict"),
-            "goodput": self._history.goodput(status.get("goodput")),
-            "reported": next((w["reported"] for w in workers if w["worker"] == 0), {}),
-            "weights_sha256": weights,
-            "loss_not_finite": status.get("loss_not_finite"),
-            "gradients_not_finite": status.get("gradients_not_finite") or {},
-            "quarantined": status.get("quarantined", []),
-            "weights_not_finite": self._not_finite or status.get("weights_not_finite"),
-            "warnings": self._history.warnings.messages(),
-            "error": self._failure if result == "Failed" else None,
-            "explanation": explanation_of(self._failure) if self._failure and result == "Failed" else None,
-            "replay_of": str(request.replay) if request.replay else None,
-            "resumed_from": str(resumed) if resumed else None,
-            "folder": str(request.folder),
-            "machine": {"cpus": os.cpu_count(), "python": platform.python_version(), "torch": _installed("torch")},
-        }
+            status.workers = tuple(replace(worker, state="finished") for worker in status.workers)
+        shortfalls = history.shortfalls(polled)
+        goodput = history.goodput(polled.get("goodput"))
+        error = recorded(self._failure) if self._failure and result == "Failed" else None
+        return Result(
+            result=result,
+            exit_code=EXIT[result],
+            training=request.training.metadata.name,
+            topology=str(request.training.spec.topology),
+            strategy=request.training.spec.mode,
+            started=history.started.isoformat(timespec="seconds"),
+            duration_seconds=history.seconds(),
+            restarts=tuple(history.restarts),
+            skipped_updates=shortfalls["skipped_updates"],
+            failed_saves=shortfalls["failed_saves"],
+            save_error=status.checkpoint.error if status.checkpoint else None,
+            goodput=GoodputStatus(**goodput) if goodput else None,
+            reported=status.workers[0].reported if status.workers else {},
+            weights_sha256=weights,
+            weights_not_finite=self._not_finite or status.weights_not_finite,
+            warnings=tuple(history.warnings.messages()),
+            error=error,
+            explanation=error.explanation if error else None,
+            replay_of=str(request.replay) if request.replay else None,
+            resumed_from=str(resumed) if resumed else None,
+            folder=str(request.folder),
+            machine={"cpus": os.cpu_count(), "python": platform.python_version(), "torch": _installed("torch")},
+        ).with_measurements(status)
+
+    def _parsed(self, polled: dict[str, Any]) -> Status:
+        """Return the last status. An invalid one costs the result its measurements, but does not fail the run."""
+        try:
+            return Status.from_json(polled) if polled else Status(workers=())
+        except ValueError as error:
+            self._display.note(f"the result has no measurements, because the last status is invalid: {error}")
+            return Status(workers=())
 
 
 def _weights(folder: Path) -> tuple[str | None, str | None]:

@@ -1,7 +1,6 @@
 """Remove what an attempt leaves in a pod that stays, as the end of its container would. Linux only."""
 
 import os
-import re
 import shutil
 import signal
 import time
@@ -10,8 +9,6 @@ from pathlib import Path
 
 KILL_SECONDS = 20.0  # A process that outlasts SIGKILL for this long is stuck in a driver or a file system.
 POLL_SECONDS = 0.02
-OOM_COUNTERS = ("/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control")  # cgroup v2 and v1
-OOM_KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 def end_descendants() -> bool:
@@ -32,15 +29,6 @@ def end_descendants() -> bool:
             return False
         time.sleep(POLL_SECONDS)
     return False
-
-
-def oom_kills() -> int:
-    """Return how many processes of this container the kernel has killed for lack of memory, or 0 if that is unknown."""
-    for path in OOM_COUNTERS:
-        with suppress(OSError):
-            if match := OOM_KILLS.search(Path(path).read_text()):
-                return int(match[1])
-    return 0
 
 
 class SharedMemory:

@@ -39,11 +39,11 @@ class PodReport:
         self._output = output
         self._root = root.at_once().inside(FOLDER)
         self._attempt = self._root.inside(launch.training_id)
-        self._is_first = launch.role is not Role.WORKER and launch.ordinal == 0
+        self._is_control_server = launch.is_control_server
         # With parameter servers, workers need no access to the checkpoints, and often have none.
         self._is_optional = launch.role is Role.WORKER and not launch.spec.ring
         self._scratch: str | None = None
-        if self._is_first and not launch.output:
+        if self._is_control_server and not launch.output:
             with suppress(OSError):  # Without a writable TMPDIR, the report has only logs.
                 self._scratch = tempfile.mkdtemp(prefix="paceline-report-")
         self._ending: dict[str, object] = {}
@@ -53,7 +53,7 @@ class PodReport:
 
     @property
     def variables(self) -> dict[str, str]:
-        """Return the variable that makes server 0 or the coordinator write its status and steps for the report."""
+        """Return the variable that makes the control server write its status and steps for the report."""
         return {PREFIX + "REPORT": self._scratch} if self._scratch else {}
 
     def start(self) -> None:
@@ -99,7 +99,7 @@ class PodReport:
         _write(self._attempt, f"{self._launch.name}.json", record)
         if ending.get("code") and not ending["terminated"]:
             _write(self._attempt, f"{self._launch.name}.failed.json", record)
-        if self._is_first:
+        if self._is_control_server:
             self._save_shared()
         self._is_reachable = True
 

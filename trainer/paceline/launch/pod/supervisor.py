@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from paceline.base import cgroups
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.failure import KEPT_BYTES
 from paceline.launch import startup, submitted_code
@@ -106,7 +107,7 @@ class Supervisor:
         self._reporting = threading.Lock()  # Keeps a background thread's report from following the processes' end.
         self._began = time.time_ns() - TICK_NANOSECONDS
         self._shared_memory = leftovers.SharedMemory(self._environment.get(in_place.SHARED_MEMORY))
-        self._oom_kills = leftovers.oom_kills()
+        self._oom_kills = cgroups.oom_kills()
         self._processes = PodProcesses(self._environment)
         self._is_terminating = False
 
@@ -266,7 +267,7 @@ class Supervisor:
 
     def _can_stay(self) -> bool:
         """Return True if a restart may follow. Only a container that exits is reported as out of memory."""
-        is_healthy = not self._is_terminating and leftovers.oom_kills() == self._oom_kills
+        is_healthy = not self._is_terminating and cgroups.oom_kills() == self._oom_kills
         return is_healthy and self._link is not None and self._link.may_restart()
 
     def _termination_message(self) -> str:

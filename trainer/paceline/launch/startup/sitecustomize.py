@@ -206,9 +206,9 @@ def _note_exception(environment: dict[str, str]) -> None:
     """Tell the observer of an uncaught exception, which Python has already printed."""
     if (error := getattr(sys, "last_value", None)) is not None:
         with suppress(Exception):
-            from paceline.diagnosis.observe import ends, settings
+            from paceline.diagnosis.observe import exception_notes, settings
 
-            ends.note(error, settings.Settings.from_environment(environment))
+            exception_notes.note(error, settings.Settings.from_environment(environment))
 
 
 def _observed_rank() -> Any:

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from paceline.diagnosis.probe.step_metrics import LastStep
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.recovery.dry_run import DryRun
 from paceline.training.recovery.host import ResumeHost
 from paceline.training.recovery.resume import Resume

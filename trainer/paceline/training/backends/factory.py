@@ -2,6 +2,7 @@
 
 import torch
 
+from paceline.base.parameters import trained_parameters
 from paceline.training.backends.all_reduce.backend import AllReduceBackend
 from paceline.training.backends.base import TrainingBackend, WorkerContext
 from paceline.training.backends.native.backend import NativeBackend
@@ -9,7 +10,7 @@ from paceline.training.backends.parameter_server.client.backend import Parameter
 from paceline.training.backends.parameter_server.local_steps.backend import LocalStepsBackend
 from paceline.training.backends.sharded import setup
 from paceline.training.backends.sharded.backend import ShardedBackend
-from paceline.training.model.description import is_sharded, trained_parameters
+from paceline.training.model.description import is_sharded
 from paceline_core.errors import UsageError
 
 

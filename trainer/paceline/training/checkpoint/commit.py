@@ -1,4 +1,4 @@
-"""Complete checkpoints on shard 0 or the coordinator: collect what has been written, then write the manifest.
+"""Complete checkpoints on the control server: collect what has been written, then write the manifest.
 
 A checkpoint that is due while another is being written is skipped with a warning. One with a part that cannot be
 written is abandoned. This module does not need torch.

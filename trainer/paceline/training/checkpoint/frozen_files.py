@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import torch
 
+from paceline.base.parameters import checksums
 from paceline.base.storage import daemon_threads
 from paceline.training.checkpoint.manifest import FROZEN, StoredFile
 from paceline.training.checkpoint.part_report import FROZEN_CHANGED
@@ -23,7 +24,7 @@ from paceline.training.checkpoint.restore import Restored
 from paceline.training.checkpoint.storage.location import Advance, CheckpointLocation
 from paceline.training.model import tensor_files
 from paceline.training.model.signature import Signature
-from paceline.training.model.weight_checksum import checksums, fingerprinted_pieces, fingerprints
+from paceline.training.model.weight_checksum import fingerprinted_pieces, fingerprints
 
 FILE_BYTES = 256 << 20  # A changed tensor rewrites its file, and S3 copies at most 5 GB in one request.
 LARGE_BUFFER = 1 << 20  # A buffer of this many bytes is usually constant: a mask, or quantized weights.

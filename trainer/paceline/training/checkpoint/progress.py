@@ -1,4 +1,4 @@
-"""The progress of a save or restore. Each process reports its own, and shard 0 or the coordinator adds them up."""
+"""The progress of a save or restore. Each process reports its own, and the control server adds them up."""
 
 import math
 import threading

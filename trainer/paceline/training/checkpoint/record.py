@@ -32,7 +32,7 @@ log = logging.getLogger("paceline")
 
 
 class CheckpointRecord:
-    """The checkpoint history of one training, kept on server 0.
+    """The checkpoint history of one training, kept on the control server.
 
     The `checkpoints` thread records saves, the thread that decides an update records that one is due, connection
     threads record progress, and HTTP threads read.

@@ -1,4 +1,4 @@
-"""Decide when to save, on shard 0 or the coordinator: on schedule, and before processes exit on SIGTERM."""
+"""Decide when to save, on the control server: on schedule, and before processes exit on SIGTERM."""
 
 import time
 from collections.abc import Callable

@@ -31,7 +31,7 @@ log = logging.getLogger("paceline")
 
 
 class ControlClient:
-    """One worker's link to shard 0 or the coordinator. `compared` receives the offset of that server's clock.
+    """One worker's link to the control server. `compared` receives the offset of that server's clock.
 
     The training thread only queues, except in `flush_snapshot`, `fetch_snapshot` and `leave`, which wait for the
     server. The `control` thread sends what is queued here and in `reporter`, and keeps the connection open. If it
@@ -41,7 +41,7 @@ class ControlClient:
     def __init__(
         self, launch: Launch, signature: Signature, reporter: Reporter, compared: Callable[[float], None]
     ) -> None:
-        self._server = launch.first_server
+        self._server = launch.control_server
         self._reporter = reporter
         self._compared = compared
         self._journal = journal(launch)
@@ -189,16 +189,16 @@ class ControlClient:
         if resumed_step:
             self._add_report(Report([], {}, resumed_step))
         if steps or values or readers or weights or gradients or everything:
-            worker, samples = self._reporter.take_details(everything)
+            facts, samples = self._reporter.take_details(everything)
             while len(steps) > MAX_ROWS:
-                self._add_report(Report(steps[:MAX_ROWS], {}, worker=worker))
+                self._add_report(Report(steps[:MAX_ROWS], {}, facts=facts))
                 steps = steps[MAX_ROWS:]
             checksums = tuple(read() for read in readers)
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
             total = self._reporter.corrected_total
-            self._add_report(Report(steps, values, 0, gradients, weights, checksums, worker, samples, total))
+            self._add_report(Report(steps, values, 0, gradients, weights, checksums, facts, samples, total))
         self._send_reports()
 
     def _add_report(self, report: Report) -> None:

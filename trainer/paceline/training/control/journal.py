@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from paceline.base.json_text import Number
 from paceline.base.transport.frames import VALUE_LIMIT, to_json
-from paceline.base.transport.messages import Message, Number
+from paceline.base.transport.messages import Message
 from paceline.training.control.messages import Checksums
 from paceline.training.control.store_requests import (
     AddToKey,

@@ -179,7 +179,7 @@ class Comparisons:
 
 
 class KeyValueStore:
-    """The store on shard 0 or the coordinator. Each store connection's thread runs `serve`, and may block in it."""
+    """The store on the control server. Each store connection's thread runs `serve`, and may block in it."""
 
     def __init__(self, membership: Membership, timeout: float) -> None:
         self._membership = membership

@@ -4,11 +4,13 @@ from typing import Annotated, Any
 
 import msgspec
 
+from paceline.base.json_text import Number
 from paceline.base.transport.frames import UNREADABLE
-from paceline.base.transport.messages import Count, Group, Hello, Message, Number
+from paceline.base.transport.messages import Count, Group, Hello, Message
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep, ReportedWorker
+from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.training.model.signature import Signature
+from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.errors import ProtocolError
 
 NAME_LENGTH = 500  # Characters of a tensor's name that are kept.
@@ -52,9 +54,10 @@ class Report(Message, frozen=True):
     non_finite_gradients: tuple[tuple[Group, Count, str], ...] = msgspec.field(default=(), name="gradients")
     non_finite_weights: tuple[str, ...] = msgspec.field(default=(), name="not_finite")
     checksums: tuple[Checksums, ...] = msgspec.field(default=(), name="weights")
-    worker: ReportedWorker | None = None
+    facts: WorkerFacts | None = None
     samples: ReportedSamples | None = None
     total_steps: Count | None = None  # If it has changed since the HELLO.
+    earlier_facts: dict[str, Any] | None = msgspec.field(default=None, name="worker")  # From 0.3.0 and earlier.
 
 
 class Leave(Message, frozen=True):

@@ -1,7 +1,9 @@
-"""The state of a training on shard 0 or the coordinator, and the decisions that follow from it."""
+"""The state of a training on the control server, and the decisions that follow from it."""
 
 import time
 
+from paceline.diagnosis.analysis.job import Job
+from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.reports.step_history import StepHistory
 from paceline.diagnosis.telemetry.metrics import Instruments
@@ -36,7 +38,9 @@ class ControlPlane:
         self.checkpoints = CheckpointRecord(instruments)
         self.finiteness = FinitenessRecord(fails=spec.gradients.on_non_finite is OnNonFinite.FAIL)
         self.history = StepHistory(launch.world_size)
-        self.statistics = TrainingStatistics(launch, instruments, self.membership, self.history)
+        folder = (launch.output or launch.report) if launch.is_control_server else None
+        log = StepLog(folder, launch.in_place, launch.world_size, is_bounded=not launch.output)
+        self.statistics = TrainingStatistics(Job.launched(launch), instruments, self.membership, self.history, log)
         self.started = time.monotonic()
         self.finished = False
         self.absent = set[int]()  # The workers that were lost or disconnected at the last poll.

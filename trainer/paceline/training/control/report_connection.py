@@ -1,4 +1,4 @@
-"""A worker's report connection to shard 0 or the coordinator. While it is open, the worker counts as present."""
+"""A worker's report connection to the control server. While it is open, the worker counts as present."""
 
 import threading
 from collections.abc import Callable
@@ -75,7 +75,7 @@ class ReportConnection:
         channel = endpoint.connect(
             launch.servers[0],
             self._training,
-            launch.first_server,
+            launch.control_server,
             launch.tls,
             connect_timeout,
             launch.start_limit,

@@ -11,6 +11,7 @@ from paceline.base.terminal.text import printable
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline.base.transport.messages import parse
+from paceline.diagnosis.analysis.received_facts import received_facts
 from paceline.training.checkpoint.commit import LAST, REASON_LENGTH
 from paceline.training.checkpoint.storage.checkpoint_folder import reason
 from paceline.training.control import divergence, worker_loss
@@ -37,7 +38,7 @@ class SnapshotMirror(Protocol):
 
 
 class ReportServer:
-    """The other end of every worker's `ControlClient`, on shard 0 or the coordinator.
+    """The other end of every worker's `ControlClient`, on the control server.
 
     Each report connection's thread runs `serve`. `leave` stops the training from waiting for a finished worker, and
     `decided_steps` returns a worker's number of decided steps, or 0 if that is the update count.
@@ -220,7 +221,7 @@ class ReportServer:
 
     def _count(self, worker: int, report: Report) -> None:
         rows = [row.sanitized() for row in report.steps]
-        facts = None if report.worker is None else report.worker.facts()
+        facts = received_facts(report.facts, report.earlier_facts)
         finiteness = self._plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         if report.total_steps:

@@ -1,4 +1,4 @@
-"""A worker's connection for unsolicited messages from shard 0 or the coordinator."""
+"""A worker's connection for unsolicited messages from the control server."""
 
 import logging
 import threading
@@ -42,7 +42,13 @@ class ServerLine(Generic[M]):
         limit = self._launch.start_limit
         training = bytes.fromhex(launch.training_id)
         channel = endpoint.connect(
-            launch.servers[0], training, launch.first_server, launch.tls, limit, limit, launch.spec.replaces_coordinator
+            launch.servers[0],
+            training,
+            launch.control_server,
+            launch.tls,
+            limit,
+            limit,
+            launch.spec.replaces_coordinator,
         )
         channel.introduce(self._header(FrameKind.HELLO), Hello(WORKER, "inquiry"))
         return channel
@@ -58,7 +64,7 @@ class ServerLine(Generic[M]):
                 if not self._reconnect():
                     return  # The connections that need the server will notice that it is gone.
             except Exception as error:
-                log.warning("this worker has stopped listening to %s: %r", self._launch.first_server, error)
+                log.warning("this worker has stopped listening to %s: %r", self._launch.control_server, error)
                 return
 
     def _reconnect(self) -> bool:

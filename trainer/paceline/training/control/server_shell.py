@@ -56,7 +56,7 @@ class ServerShell(ABC):
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
         self.knobs = launch.spec.knobs
-        self.first = launch.ordinal == 0  # Shard 0 or the coordinator.
+        self.is_control_server = launch.is_control_server
         self.is_replaced = False  # This process exits early, and the training continues with a replacement.
         self.metrics = metrics.of_server(launch.training, launch.ordinal, metric_series.level(launch.spec))
         self.trace = ProcessTrace(launch.name, time.monotonic())
@@ -71,12 +71,12 @@ class ServerShell(ABC):
     def run(self) -> None:
         """Serve until the training is over, then write the output. Raises the error that failed the training."""
         pages: dict[str, Page] = {"/trace": self.trace.to_json}
-        if self.first:
+        if self.is_control_server:
             code = partial(status.code, self.plane)
             pages[code_profile.PATH] = code
             watch = WatchPage(self.launch, partial(status.current, self.plane), self.plane.history, code)
             pages |= {"/status": self._live_status, "/stacks": self.stalls.frozen_stacks, **watch.pages}
-        web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.first else lambda _: None)
+        web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.is_control_server else lambda _: None)
         self._open()
         try:
             self.membership.rest(TICK_SECONDS)
@@ -85,7 +85,7 @@ class ServerShell(ABC):
                 self.plane.poll_absence()
                 self.stalls.poll()
                 self.membership.rest(QUIET_SECONDS if self._is_quiet() else TICK_SECONDS)
-            if self.first and not self.termination:
+            if self.is_control_server and not self.termination:
                 self._warn_if_untrained()
             if restored := self.checkpoints.restored:  # No update follows a checkpoint of the last step.
                 self.statistics.reached(restored.manifest.step)

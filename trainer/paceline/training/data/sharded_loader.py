@@ -16,14 +16,14 @@ from paceline.base._torch.introspection import is_held_by_cycle
 from paceline.diagnosis.probe.injected_delay import InjectedDelay
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.step_load import samples_in
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.data.datasets import DataSet
 from paceline.training.data.loader_kinds import BatchSource, Divided, epoch_setters, nothing
 from paceline.training.data.position import Iteration
 from paceline.training.data.random_state import kept
 from paceline.training.data.remainder import Remainder
 from paceline_core.errors import UsageError
-from paceline_core.lifecycle.launch import Slowed
+from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.updates.events import GONE
 
 RECOMPUTED_REASONS = "stale", GONE  # GONE means that the worker was cut off for so long that it was declared lost.

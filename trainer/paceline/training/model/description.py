@@ -8,6 +8,7 @@ import torch
 
 from paceline.base._torch.sharding import fsdp_modules, is_dtensor, own_name, uses_fsdp1
 from paceline.base._torch.tensors import stored, transient_buffers, uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.training._torch.remote_tensors import is_remote
 from paceline.training.model import optimizers, state_entries
 from paceline.training.model.signature import ITEM_BYTES, TRAINABLE, Signature, TensorInfo
@@ -105,11 +106,6 @@ def refuse_modules(model: torch.nn.Module, world_size: int) -> None:
                 f"{name or 'the model'} is a SyncBatchNorm, which needs torch.distributed; with parameter servers use "
                 f"BatchNorm or GroupNorm, or use topology {WITHOUT_SERVERS}"
             )
-
-
-def trained_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Return the optimizer's parameters, in the order of its groups."""
-    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def local_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -9,7 +9,6 @@ import torch
 from numpy.typing import NDArray
 
 from paceline.base._torch.device import beside_captures
-from paceline.base._torch.sharding import local
 from paceline.training.model import tensor_files
 from paceline.training.model.tensor_bytes import storable
 
@@ -23,12 +22,6 @@ Key = TypeVar("Key")
 def due(step: int, last: int | None, was_rebuilt: bool = False) -> bool:
     """Return True if the weights are compared after this step. `last` is the final step, if it is known."""
     return step % (STEPS_AFTER_REBUILD if was_rebuilt else STEPS) == 0 or step in FIRST or step == last
-
-
-def checksums(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return one int64 checksum per parameter, or per local shard, without waiting for a GPU."""
-    device = parameters[0].device
-    return torch.stack([_bits(local(p)).to(device) for p in parameters])
 
 
 def fingerprints(tensors: Mapping[Key, torch.Tensor]) -> dict[Key, list[int]]:
@@ -77,12 +70,3 @@ def _words(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
         data = data.clone()
     chunks: Sequence[torch.Tensor] = (data.view(torch.int32) if has_words else data).split(WORDS)
     return chunks
-
-
-def _bits(tensor: torch.Tensor) -> torch.Tensor:
-    """Sum the tensor's bytes as int64, modulo 2^64, which is seven times as fast as with narrower integers."""
-    flat = tensor.contiguous().view(-1).view(torch.uint8)
-    whole = len(flat) // 8 * 8
-    if flat.storage_offset() % 8:
-        flat = flat.clone()
-    return flat[:whole].view(torch.int64).sum() + flat[whole:].sum()

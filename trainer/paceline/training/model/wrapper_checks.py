@@ -4,9 +4,10 @@ import torch
 
 from paceline.base._torch.sharding import local
 from paceline.base._torch.tensors import is_wrapper, stored, uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.training._torch.remote_tensors import is_remote
-from paceline.training.model.description import is_sharded, trained_parameters
+from paceline.training.model.description import is_sharded
 from paceline_core.errors import UsageError
 
 NO_CHECKPOINTS = "remove spec.checkpoint and save in the script"

@@ -11,11 +11,12 @@ from typing import Any
 
 import torch
 
+from paceline.base.parameters import trained_parameters
 from paceline.training.checkpoint.random_states import random_states, reseed, set_random_states
 from paceline.training.checkpoint.snapshot import WorkerSnapshot
 from paceline.training.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.training.data.position import DataPosition
-from paceline.training.model.description import local_parameters, trained_parameters
+from paceline.training.model.description import local_parameters
 from paceline.training.recovery.host import OptimizerGroup, ResumeHost
 from paceline.training.recovery.script_state import ScriptState, group_settings, set_group_settings
 

@@ -8,9 +8,9 @@ import msgspec
 import torch
 
 from paceline.base._torch.tensors import is_wrapper, stored, unwrapped
+from paceline.base.parameters import checksums
 from paceline.training._torch.remote_tensors import is_remote
 from paceline.training.data.datasets import DataSets, DataSize
-from paceline.training.model.weight_checksum import checksums
 from paceline_core.spec import TrainingSpec
 
 DIFFERS = "the resumed run differs from its checkpoint: %s"

@@ -7,6 +7,7 @@ import torch
 
 from paceline.base._torch.tensors import uncompiled
 from paceline.base.files.patient_log import retry_on_full_disk
+from paceline.base.parameters import checksums
 from paceline.base.terminal import script_warnings
 from paceline.training._torch.remote_tensors import is_remote
 from paceline.training.checkpoint import weights
@@ -15,7 +16,6 @@ from paceline.training.data.sampling import fingerprint
 from paceline.training.model import state_entries, weight_files
 from paceline.training.model.description import parameter_names
 from paceline.training.model.tensor_bytes import readable_tensors, storable
-from paceline.training.model.weight_checksum import checksums
 from paceline_core.lifecycle.launch import Launch
 
 DIFFERENT = (

@@ -17,7 +17,7 @@ from paceline.training.recovery import framework_progress
 from paceline.training.recovery.framework_progress import FrameworkProgress, Structure
 from paceline.training.worker.training import Training
 from paceline_core.errors import UsageError
-from paceline_core.lifecycle.launch import Slowed
+from paceline_core.lifecycle.slowdown import Slowed
 
 log = logging.getLogger("paceline")
 

@@ -8,8 +8,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.base._torch.device import memory_use
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
-from paceline.training.model.description import trained_parameters
 from paceline.training.worker import gpu_driver
 from paceline_core.errors import GpuMissing
 from paceline_core.lifecycle.devices import CUDA_DEVICES

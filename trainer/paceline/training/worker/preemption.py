@@ -2,7 +2,7 @@
 
 Python runs signal handlers only in the main thread, which may be blocked in torch's C++ code, so a thread watches
 signal.set_wakeup_fd instead. After the snapshot for the checkpoint is sent, the script is held between two steps. A
-second thread polls shard 0 or the coordinator until the checkpoint is complete.
+second thread polls the control server until the checkpoint is complete.
 """
 
 import logging
@@ -55,7 +55,7 @@ class Preemption:
     def hold(self, checkpoint: int, last: bool) -> None:
         """Block between two steps if the training ends with the checkpoint whose snapshot was just sent.
 
-        Raises PeerLost if shard 0 or the coordinator has exited.
+        Raises PeerLost if the control server has exited.
         """
         if not (last or self._is_terminating) or not self._is_ours():
             return
@@ -178,7 +178,7 @@ class Preemption:
     def _nobody_answers(self, error: Exception) -> None:
         if self._is_terminating:
             self._end(f"exits: {error}")
-        gone = f"{self._launch.first_server} exited after the checkpoint at step {self._held}"
+        gone = f"{self._launch.control_server} exited after the checkpoint at step {self._held}"
         named = isinstance(error, PacelineError) and error.from_peer
         self._failure = error.with_traceback(None) if named else PeerLost(f"{gone}: {error}")
         self._released.set()

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from paceline.base._torch.optimizer_hooks import on_step
 from paceline.base._torch.sharding import local
+from paceline.base.parameters import checksums, trained_parameters
 from paceline.diagnosis.probe.input_checksums import StepInputs
 from paceline.diagnosis.probe.reported_values import as_number
 from paceline.training._torch.remote_tensors import is_remote
@@ -22,8 +23,8 @@ from paceline.training.data.position import Iteration
 from paceline.training.data.sampling import fingerprint
 from paceline.training.data.sharded_loader import ShardedLoader
 from paceline.training.model import state_values
-from paceline.training.model.description import local_parameters, trained_parameters
-from paceline.training.model.weight_checksum import checksums, fingerprints
+from paceline.training.model.description import local_parameters
+from paceline.training.model.weight_checksum import fingerprints
 from paceline.training.recovery import framework_progress
 from paceline.training.recovery.check_files import CheckPlan, KeptValue, StepRecord
 from paceline.training.recovery.script_state import Stateful

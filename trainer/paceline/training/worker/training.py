@@ -18,12 +18,13 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.base._torch.exit_code import Exits
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.phase_hooks import CAPTURED
-from paceline.diagnosis.probe.step_metrics import LastStep
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.telemetry.http_pages import serve
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.backends import factory
 from paceline.training.backends.base import Backend, TrainingBackend, WorkerContext
 from paceline.training.backends.native import process_counts
@@ -41,12 +42,7 @@ from paceline.training.data.position import Iteration
 from paceline.training.data.sharded_loader import ShardedLoader
 from paceline.training.data.step_loop import StepLoop
 from paceline.training.model import embeddings, optimizer_extras, wrapper_checks
-from paceline.training.model.description import (
-    is_sharded,
-    local_parameters,
-    trained_parameters,
-    warn_of_modules_outside,
-)
+from paceline.training.model.description import is_sharded, local_parameters, warn_of_modules_outside
 from paceline.training.model.state_entries import EXTRA_STATE, ExtraState
 from paceline.training.recovery.check_files import CheckPlan
 from paceline.training.recovery.declared_loops import DeclaredLoops
@@ -64,7 +60,8 @@ from paceline.training.worker.step_profiler import StepProfiler
 from paceline.training.worker.step_recorder import StepRecorder
 from paceline.training.worker.undistributed_optimizers import UndistributedOptimizers
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
-from paceline_core.lifecycle.launch import Launch, Slowed
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.manifest import results_policy
 from paceline_core.modes import WITHOUT_SERVERS
 from paceline_core.reporting import profiling

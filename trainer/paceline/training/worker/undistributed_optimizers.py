@@ -10,10 +10,10 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.base._torch.tensors import uncompiled
+from paceline.base.parameters import checksums, trained_parameters
 from paceline.training.data.datasets import CommonStore
 from paceline.training.data.sampling import fingerprint
-from paceline.training.model.description import is_sharded, trained_parameters
-from paceline.training.model.weight_checksum import checksums
+from paceline.training.model.description import is_sharded
 from paceline_core.errors import WeightsDiffer
 
 NAMED = 3  # Parameters that the error message names.

@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from paceline.base.parameters import checksums
 from paceline.base.transport.messages import parse
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.control.checksum_comparison import KEPT_STEPS, ChecksumComparison
@@ -83,10 +84,10 @@ def test_malformed_checksums_are_refused(bad: object) -> None:
 def test_checksum_detects_a_single_bit_flip(dtype: torch.dtype, count: int) -> None:
     values = torch.randn(2 * count, generator=torch.Generator().manual_seed(1)).to(dtype)
     one = values[1 : count + 1]
-    (before,) = weight_checksum.checksums([one]).tolist()
-    assert weight_checksum.checksums([one.clone()]).tolist() == [before]
+    (before,) = checksums([one]).tolist()
+    assert checksums([one.clone()]).tolist() == [before]
     one.view(torch.int16)[-1] ^= 1
-    assert weight_checksum.checksums([one]).tolist() != [before]
+    assert checksums([one]).tolist() != [before]
 
 
 def test_watcher_detects_changed_weights() -> None:

@@ -2,7 +2,6 @@
 
 import logging
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,7 +9,6 @@ import torch
 from torch import nn
 
 from paceline.diagnosis.probe.step_record import StepRecords
-from paceline.diagnosis.telemetry import metrics
 from paceline.training.backends.parameter_server.server.shard import Push, Shard
 from paceline.training.model import optimizers
 from paceline.training.model.signature import Signature, TensorInfo
@@ -274,7 +272,9 @@ def test_frozen_float8_weights_are_broadcast(tmp_path: Path, strategy: str) -> N
 @pytest.mark.parametrize(("found_inf", "expected"), [(0.0, 2.0), (1.0, None)])
 def test_grad_scaler_norm_is_reported_unscaled(found_inf: float, expected: float | None) -> None:
     records = StepRecords.__new__(StepRecords)
-    records._metrics, records._norm_at, records._norm = SimpleNamespace(level=metrics.DETAILED), 0.0, None
+    records._samples_norm = True
+    records._norm_at = 0.0
+    records._norm = None
     parameter = nn.Parameter(torch.zeros(1))
     parameter.grad, optimizer = torch.full((1,), 8.0), torch.optim.SGD([parameter], lr=0.1)
     optimizer.grad_scale, optimizer.found_inf = torch.tensor(4.0), torch.tensor(found_inf)

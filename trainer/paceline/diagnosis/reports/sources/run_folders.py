@@ -17,10 +17,11 @@ from paceline.base.terminal.text import printable
 from paceline.diagnosis.reports import code_profile, formatting, status_answer
 from paceline.diagnosis.reports.code_profile import CodeProfile, CodeView
 from paceline.diagnosis.reports.sources import local_process
+from paceline.diagnosis.reports.sources.endpoints import Endpoints
 from paceline.diagnosis.reports.sources.observed_run import Observed
-from paceline.diagnosis.reports.sources.run_files import Endpoints, RunResult
 from paceline.diagnosis.reports.sources.training_source import Process, Snapshot
 from paceline_core.errors import SpecError
+from paceline_core.result import Result
 from paceline_core.spec import DistributedTraining
 from paceline_core.status import Status
 
@@ -61,30 +62,27 @@ class Run:
         data = bounded_reading.whole(self.folder, MANIFEST, manifest.MAX_BYTES)
         return manifest.decoded(data or b"", self.folder / MANIFEST)
 
-    def result(self) -> RunResult | None:
+    def result(self) -> Result | None:
         """Return the run's result, or None if it is still running or was killed. Raises SpecError."""
         data = bounded_reading.json_object(self.folder, RESULT)
-        return None if data is None else _read(RunResult, data, self.folder / RESULT)
+        try:
+            return None if data is None else status_answer.displayable(Result.from_json(data))
+        except ValueError as error:
+            raise SpecError([f"{self.folder / RESULT}: cannot be read: {printable(str(error))}"]) from None
 
     def last_status(self) -> Status | None:
-        """Return the status that server 0 or the coordinator wrote on exit, or else the last one the runner polled."""
-        path = self.folder / STATUS
+        """Return the status that the control server wrote on exit, or else the last one the runner polled."""
         data = bounded_reading.json_object(self.folder, STATUS)
-        if data is None:
-            path = self.folder / RESULT
-            data = bounded_reading.json_object(self.folder, RESULT)
-            if not data or not data.get("workers"):
-                return None
-            data = {**data, "overall_verdict": data.get("verdict"), "verdict": None}
-            data |= {"overall_findings": data.get("findings", []), "findings": []}
         result = self.result()
-        # Prefer the runner's check of the merged weights, because server 0 sees only its own shard.
-        non_finite = result.weights_not_finite if result else None
-        data = {**data, "weights_not_finite": non_finite or data.get("weights_not_finite")}
-        return status_answer.read(data, str(path))
+        if data is None:
+            return result.last_status() if result else None
+        status = status_answer.read(data, str(self.folder / STATUS))
+        if result is not None and result.weights_not_finite:
+            status.weights_not_finite = result.weights_not_finite  # The runner has checked all shards' weights.
+        return status
 
     def snapshot(self) -> Snapshot:
-        """Fetch the status from server 0 or the coordinator, or read the run's files if it has ended."""
+        """Fetch the status from the control server, or read the run's files if it has ended."""
         result = self.result()
         if result is not None:
             return Snapshot(result.result, result.failure, self.last_status(), result.goodput, ended=True)
@@ -110,7 +108,7 @@ class Run:
         return _read(CodeProfile, data or {}, self.folder / code_profile.FILE).views
 
     def is_active(self) -> bool:
-        """Return True if server 0 or the coordinator responds, or is listening and will respond."""
+        """Return True if the control server responds, or is listening and will respond."""
         url = self._endpoints().status
         if url is None or self.result() is not None:
             return False

@@ -1,31 +1,31 @@
 """Read the report that a training's pods save beside its checkpoints, and turn it into a local run folder.
 
 Under `checkpoint.to`, NAME/reports/ID has the files of one attempt, and NAME/reports/latest holds the newest ID. Each
-pod writes REPLICA.json, and if it fails also REPLICA.failed.json, which its replacement leaves alone. Server 0 or the
-coordinator adds the manifest, the final status, the sampled stacks and the most recent steps.
+pod writes REPLICA.json, and if it fails also REPLICA.failed.json, which its replacement leaves alone. The control
+server adds the manifest, the final status, the sampled stacks and the most recent steps.
 """
 
 import hashlib
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import asdict
 from pathlib import Path
+from typing import Annotated
 
-from pydantic import Field, ValidationError
+from pydantic import Field, PlainValidator, ValidationError
 
 from paceline.base import json_text, manifest, storage
 from paceline.base.files import bounded_reading, private_writing
 from paceline.diagnosis.reports import code_profile, steps_csv
 from paceline.diagnosis.reports.sources import run_folders
-from paceline.diagnosis.reports.sources.run_files import RunFailure
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
-from paceline.diagnosis.reports.status_answer import Answer
+from paceline.diagnosis.reports.status_answer import Answer, read_part
 from paceline_core.errors import SpecError, StoreRefused, StoreUnreachable
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import End, Explanation
+from paceline_core.failures.states import Explanation, ProcessEnd
 from paceline_core.lifecycle.launch import Role, replicas
+from paceline_core.result import Failure, Result
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from paceline_core.status import Status
 
@@ -37,13 +37,17 @@ SHARED_FILES = (MANIFEST, STATUS, steps_csv.FILE, code_profile.FILE)
 MAX_BYTES = 64 << 20  # Per file.
 
 
+def _failure(value: object) -> Failure | None:
+    return None if value is None else read_part(Failure, value)
+
+
 class PodRecord(Answer):
     """One pod's last log lines by process and, once it has exited, how."""
 
     logs: dict[str, str] = Field(default_factory=dict, max_length=64)
     code: int | None = None
     terminated: bool = False  # It was asked to exit, so even the code 0 does not mean that it finished.
-    failure: RunFailure | None = None
+    failure: Annotated[Failure | None, PlainValidator(_failure)] = None
     victim: bool = False  # It failed because another process had.
 
 
@@ -80,15 +84,12 @@ def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
     pods = _pods(training.spec)
     records = {pod: _record(files[f"{pod}.json"], pod) for pod in pods if f"{pod}.json" in files}
     failed = sorted((r for r in records.values() if r.failure and not r.terminated), key=lambda record: record.victim)
-    result = {
-        "result": phase or _result(records, len(pods), bool(failed)),
-        "training": training.metadata.name,
-        "error": failed[0].failure.model_dump() if failed and failed[0].failure and phase != "Succeeded" else None,
-    }
-    if result["error"]:
-        result["explanation"] = asdict(_explanation(failed[0], files.get(STATUS, b"")))
+    result = Result(result=phase or _result(records, len(pods), bool(failed)), training=training.metadata.name)
+    if failed and phase != "Succeeded":
+        result.error = failed[0].failure
+        result.explanation = _explanation(failed[0], files.get(STATUS, b""))
     contents = {name: files[name] for name in SHARED_FILES if name in files}
-    contents[RESULT] = json_text.dumps(result).encode()
+    contents[RESULT] = json_text.dumps(result.to_json()).encode()
     for pod, record in records.items():
         contents |= _logs(record, "log")
         replaced = files.get(f"{pod}.failed.json")
@@ -113,11 +114,11 @@ def _explanation(first: PodRecord, status: bytes) -> Explanation:
     assert first.failure is not None, "it has failed"
     try:
         stall = Status.from_json(bounded_reading.json_value(status)).explanation
-    except ValueError:  # Server 0 has left no status.
+    except ValueError:  # The control server has left no status.
         stall = None
     replica, message = first.failure.replica, first.failure.message
     kind = message.partition(":")[0] if ":" in message else ""
-    end = End(first.code or 1, kind, is_victim=first.victim or kind == "WorkerHung")
+    end = ProcessEnd(first.code or 1, kind, is_victim=first.victim or kind == "WorkerHung")
     return explain([Process(None, end=end, report=f"{replica}: {message}")], stall)
 
 

@@ -9,9 +9,10 @@ from typing import Any
 import torch
 
 from paceline.base._torch import device as devices
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.group_restore import Peers
 from paceline.training.backends.all_reduce.member import RingMember, check_same_model, meet
@@ -29,11 +30,12 @@ from paceline.training.backends.all_reduce.worker_checkpoints import WorkerCheck
 from paceline.training.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
 from paceline.training.checkpoint.snapshot import WorkerSnapshot
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
-from paceline.training.model.description import describe, gradient_bytes, trained_parameters
+from paceline.training.model.description import describe, gradient_bytes
 from paceline.training.model.heap import keep_freed_memory
 from paceline.training.recovery.dry_run import DryRun, dry_run
 from paceline_core.errors import PacelineError, PeerLost, UsageError
-from paceline_core.lifecycle.launch import Launch, Slowdown, Slowed
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.lifecycle.slowdown import Slowdown, Slowed
 
 NO_MINIMUM = (
     "workers.minReplicas has no effect, because a %s ring cannot continue without a lost worker: all workers restart "

@@ -11,12 +11,13 @@ from typing import Any
 import torch
 
 from paceline.base._torch.tensors import stored, uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.training.checkpoint import frozen_files, part_writer
 from paceline.training.checkpoint.frozen_files import FrozenFile, FrozenFiles
 from paceline.training.checkpoint.part_writer import Part
 from paceline.training.model import optimizer_state, optimizers
-from paceline.training.model.description import describe, trained_parameters
+from paceline.training.model.description import describe
 from paceline.training.model.signature import Signature
 from paceline_core.errors import UsageError
 from paceline_core.lifecycle.launch import Launch

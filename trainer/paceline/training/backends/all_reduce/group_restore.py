@@ -8,6 +8,7 @@ import msgspec
 import torch
 
 from paceline.base._torch.tensors import plain
+from paceline.base.parameters import trained_parameters
 from paceline.training.backends.all_reduce import group_checkpoint
 from paceline.training.backends.all_reduce.group_checkpoint import FLAT
 from paceline.training.backends.all_reduce.ring_optimizer import spread
@@ -16,7 +17,6 @@ from paceline.training.checkpoint.progress import ProgressReporter
 from paceline.training.checkpoint.restore import Restored
 from paceline.training.checkpoint.saved_tensors import Listing, SliceLoader
 from paceline.training.model import optimizer_state
-from paceline.training.model.description import trained_parameters
 from paceline.training.model.signature import Signature
 from paceline.training.model.tensor_bytes import memory
 

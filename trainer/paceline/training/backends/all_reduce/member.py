@@ -13,12 +13,13 @@ import torch.distributed as dist
 from paceline.base._torch.device import Readback
 from paceline.base._torch.tensors import uncompiled
 from paceline.base.files.patient_log import retry_on_full_disk
+from paceline.base.parameters import checksums
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep
 from paceline.diagnosis.probe.step_record import StepRecords
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training._torch.gloo_sockets import SocketQueues
 from paceline.training.checkpoint import weights
 from paceline.training.control.client import ControlClient
@@ -30,7 +31,8 @@ from paceline.training.model.signature import Signature
 from paceline.training.model.tensor_bytes import readable_tensors
 from paceline_core.errors import ModelMismatch, NotFinite, PacelineError, PeerLost
 from paceline_core.lifecycle import limits
-from paceline_core.lifecycle.launch import Launch, Slowed
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.reporting import finiteness
 from paceline_core.reporting.finiteness import MAX_CONSECUTIVE, NONFINITE
 from paceline_core.spec import OnNonFinite
@@ -71,7 +73,7 @@ class RingMember:
         # Per group, the last step with a non-finite mean gradient, and the number of such steps in a row.
         self._not_finite: dict[int, tuple[int, int]] = {}
         self._moved = 0.0  # Gradient bytes in each direction.
-        self.reporter = telemetry.reporter(observer.device, gradient_bytes, total_steps)
+        self.reporter = telemetry.exporting_reporter(observer.device, gradient_bytes, total_steps)
         self.control = ControlClient(launch, signature, self.reporter, telemetry.clocks_compared)
         self.steps = StepRecords(telemetry, self.reporter, observer)
         # The control client connects first, so that a replacement that is refused never counts as present.
@@ -137,7 +139,7 @@ class RingMember:
 
     def report_checksums(self, group: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         """Send checksums of the weights, which the coordinator compares with the other workers'."""
-        sums = Readback(weight_checksum.checksums(parameters))
+        sums = Readback(checksums(parameters))
         step = self.number
         self.control.compare_weights(
             lambda: Checksums(step, group, dict(zip(names, sums.wait().tolist(), strict=True)))

@@ -10,6 +10,7 @@ from torch.distributed import ReduceOp
 
 from paceline.base._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline.base._torch.tensors import inner_tensors
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.training._torch.sealed_tensors import unseal
 from paceline.training._torch.tensor_watcher import TensorWatcher
@@ -17,7 +18,6 @@ from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.training.backends.all_reduce.reducer import Reducer
 from paceline.training.model import state_values
-from paceline.training.model.description import trained_parameters
 from paceline.training.model.finite_gradients import first_not_finite
 from paceline_core.errors import UsageError
 from paceline_core.spec import Gradients

@@ -12,6 +12,7 @@ from itertools import chain
 import torch
 
 from paceline.base._torch.tensors import stored
+from paceline.base.parameters import checksums
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.backends.all_reduce import group_checkpoint, group_restore
 from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer
@@ -22,7 +23,6 @@ from paceline.training.checkpoint.part_writer import Part
 from paceline.training.checkpoint.restore import Restored
 from paceline.training.checkpoint.untrained_watcher import UntrainedWatcher
 from paceline.training.model.signature import Signature
-from paceline.training.model.weight_checksum import checksums
 from paceline.training.recovery.capture import MAX_CHANGED_BYTES
 
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from paceline.base.terminal import script_warnings
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.script_hooks import ScriptHooks, TrainedModel
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.training._torch.gloo_sockets import connections_since, sockets
 from paceline.training.backends.all_reduce.member import RingMember, meet
@@ -26,7 +26,8 @@ from paceline.training.model.description import gradient_bytes, model_alone
 from paceline.training.model.signature import Signature
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
-from paceline_core.lifecycle.launch import NEWEST, Slowed
+from paceline_core.lifecycle.launch import NEWEST
+from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.spec import Gradients
 
 SAVES_ITSELF = (

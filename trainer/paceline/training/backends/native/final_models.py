@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 import torch
 
+from paceline.base.parameters import checksums, trained_parameters
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
-from paceline.training.model.description import is_sharded, trained_parameters
-from paceline.training.model.weight_checksum import checksums
+from paceline.training.model.description import is_sharded
 
 MAX_PARTS = 4  # Each part's parameters stay in memory until the script ends.
 DIFFERENT_MODELS = (

@@ -7,11 +7,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paceline.base._torch.introspection import is_called_from
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.script_hooks import reduced_parameters
 from paceline.training._torch.ddp import allows_uneven_inputs
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.backends.all_reduce.member import RingMember
-from paceline.training.model.description import trained_parameters
 
 PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
 

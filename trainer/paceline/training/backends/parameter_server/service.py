@@ -68,7 +68,7 @@ class ParameterService(ServerShell):
         self.executors: dict[int, Executor] = {}  # By optimizer group. Only `_executor_for` adds one.
         self._executors_lock = threading.Lock()
         self.norms = Norms(shards, launch.step_limit)
-        self.leader = None if self.first else LeaderConnection(launch, self.norms, resume_point)
+        self.leader = None if self.is_control_server else LeaderConnection(launch, self.norms, resume_point)
         self.followers = followers = FollowerConnections(
             shards, self.fail, self.norms, resume_point.step, resume_point.probe, launch.timeouts.retry
         )
@@ -134,7 +134,7 @@ class ParameterService(ServerShell):
     def _handlers(self) -> dict[str, Handler]:
         """Return the handler for each kind of connection."""
         handlers: dict[str, Handler] = {"lane": self.connections.serve}
-        if self.first:
+        if self.is_control_server:
             arrivals = partial(
                 self.followers.serve_arrivals, arrived=self.ordering.sequence, saved=self.checkpoints.add_part
             )
@@ -145,7 +145,7 @@ class ParameterService(ServerShell):
                 "arrivals": arrivals,
                 "store": partial(self.store.serve, extra=self._operations(self.gathering)),
             }
-        if self.first and self.knobs.calls_workers:
+        if self.is_control_server and self.knobs.calls_workers:
             handlers["inquiry"] = self.ordering.lines.serve
         return handlers | (self.replication.handlers() if self.replication else {})
 
@@ -254,7 +254,7 @@ class ParameterService(ServerShell):
                 self.leader.send_failure(error)
             self._refuse_peers(error, linger=True)
             raise failure
-        if self.first:  # Only shard 0 receives the workers' reports.
+        if self.is_control_server:  # Only shard 0 receives the workers' reports.
             try:
                 worker_loss.poll(self.membership, self.plane.situation, self)
             except PeerLost as loss:
@@ -276,7 +276,7 @@ class ParameterService(ServerShell):
         return False
 
     def _finished(self) -> bool:
-        if self.first:
+        if self.is_control_server:
             have_ended = self.membership.finished()
             self._check_replacements_end()  # Afterwards, so that it sees the last reports.
             return have_ended and self.checkpoints.idle() and self.followers.end(TICK_SECONDS)
@@ -364,7 +364,7 @@ class ParameterService(ServerShell):
     def _rescue(self, server: int) -> None:
         """Save a checkpoint that includes a lost server's shard, then fail so that the training resumes from it."""
         assert self.replication is not None, "only a replicated shard can be rescued"
-        if self.first:
+        if self.is_control_server:
             self.followers.announce_lost(server)
         step = self.replication.rescue(server, self.checkpoints)
         saved = "" if step is None else f"; step {step} is saved, including its shard"
@@ -402,7 +402,7 @@ class ParameterService(ServerShell):
                 self.plane.check_finite()
             except NotFinite as error:
                 self.membership.fail(error)
-        if self.first:
+        if self.is_control_server:
             self._write_status(folder)
         self._retry_write(partial(final_weights.write, executor, group, folder))
 

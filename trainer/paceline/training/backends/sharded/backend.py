@@ -13,9 +13,10 @@ import torch.distributed as dist
 from paceline.base._torch import autograd, sharding
 from paceline.base._torch.tensors import is_wrapper
 from paceline.base.files.patient_log import retry_on_full_disk
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.collective_waits import CollectiveWaits
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.backends.all_reduce.member import RingMember, check_same_model, meet
 from paceline.training.backends.all_reduce.save_checks import SaveChecks
 from paceline.training.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
@@ -29,7 +30,7 @@ from paceline.training.checkpoint.snapshot import WorkerSnapshot
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 from paceline.training.data.remainder import Division
 from paceline.training.model import sharded_weights, weight_files
-from paceline.training.model.description import describe, gradient_bytes, trained_parameters
+from paceline.training.model.description import describe, gradient_bytes
 from paceline.training.recovery.dry_run import DryRun, dry_run
 from paceline_core.errors import UsageError
 

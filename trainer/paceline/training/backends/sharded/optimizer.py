@@ -13,8 +13,9 @@ from paceline.base._torch import sharding
 from paceline.base._torch.device import upload
 from paceline.base._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline.base._torch.tensors import multiply_each, norm_each, stored, uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.training.backends.sharded.layout import Layout
-from paceline.training.model.description import parameter_names, trained_parameters
+from paceline.training.model.description import parameter_names
 from paceline.training.model.finite_gradients import DOTTED, HALVES
 from paceline.training.model.signature import Signature, TensorInfo
 from paceline_core.errors import UsageError

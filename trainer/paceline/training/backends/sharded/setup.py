@@ -9,8 +9,8 @@ import torch.distributed as dist
 
 from paceline.base._torch import sharding
 from paceline.base._torch.tensors import inner_tensors
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
-from paceline.training.model.description import trained_parameters
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Encoding
 from paceline_core.lifecycle.launch import Launch

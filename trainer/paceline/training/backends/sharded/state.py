@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from paceline.base._torch import sharding
+from paceline.base.parameters import checksums
 from paceline.training.backends.sharded import setup
 from paceline.training.backends.sharded.layout import Chunk, Held, Layout
 from paceline.training.backends.sharded.objects import ModelTensors, has_references
@@ -24,7 +25,6 @@ from paceline.training.model import state_values
 from paceline.training.model.description import parameter_names
 from paceline.training.model.optimizer_extras import inner_optimizers
 from paceline.training.model.optimizer_state import is_kept_on_cpu
-from paceline.training.model.weight_checksum import checksums
 from paceline.training.recovery.script_state import Stateful
 from paceline_core.errors import UsageError
 

@@ -1,6 +1,6 @@
 """Checks at startup that the checkpoint folder supports what a save needs, and that all writers share it.
 
-Shard 0 or the coordinator creates a probe folder with a random name and sends the name to the other writers. Each of
+The control server creates a probe folder with a random name and sends the name to the other writers. Each of
 them must see that folder and be able to write into it, as it will with the folder of a checkpoint. Object stores have
 their own check, `CheckpointLocation.check_usable`, so these functions ignore them.
 """
@@ -42,7 +42,7 @@ def check_writable(location: CheckpointLocation | None, writer: str) -> None:
 
 
 def publish(launch: Launch, resumes: bool) -> str | None:
-    """Check the folder on shard 0 or the coordinator, and return the name of the probe for the other writers.
+    """Check the folder on the control server, and return the name of the probe for the other writers.
 
     Returns None if they have nothing to check. Raises UsageError, unless the training `resumes` from a checkpoint:
     it has progress to keep, and each save that fails is reported.
@@ -73,7 +73,7 @@ def check_shared(launch: Launch, name: str) -> None:
     with _explained(launch.name, "write to", location.path, FIX_WRITE):
         if visibility.wait_until_visible(probe, lambda: [] if probe.is_dir() else [name]):
             raise UsageError(
-                f"spec.checkpoint.to: {launch.name} does not see the file that {launch.first_server} wrote to "
+                f"spec.checkpoint.to: {launch.name} does not see the file that {launch.control_server} wrote to "
                 f"{location} (waited {visibility.TIMEOUT_SECONDS:g} s). {visibility.SHARE_THE_FOLDER}"
             )
         _try_file_operations(probe, launch.name)

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
-    """The keys that the coordinator or shard 0 holds. A timeout raises PeerLost, naming the missing worker.
+    """The keys that the control server holds. A timeout raises PeerLost, naming the missing worker.
 
     The training thread, torch's threads and the checkpoint writer take turns, one request at a time.
     """

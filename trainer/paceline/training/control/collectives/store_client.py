@@ -1,4 +1,4 @@
-"""The script's requests to the store on shard 0 or the coordinator: collectives, data seeds and termination."""
+"""The script's requests to the store on the control server: collectives, data seeds and termination."""
 
 import logging
 import threading

@@ -22,7 +22,7 @@ MARGIN_SECONDS = 15.0  # The server must time out first, because its error names
 
 
 class StoreConnection:
-    """One connection to the store on shard 0 or the coordinator. It is opened on demand, and reopened if it breaks.
+    """One connection to the store on the control server. It is opened on demand, and reopened if it breaks.
 
     Threads take turns, one request at a time.
     """
@@ -85,7 +85,7 @@ class StoreConnection:
         channel = endpoint.connect(
             launch.servers[0],
             self._training,
-            launch.first_server,
+            launch.control_server,
             launch.tls,
             self._connect_timeout or (launch.return_limit if self.was_opened else launch.start_limit),
             self._timeout,

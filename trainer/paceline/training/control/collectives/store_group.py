@@ -1,4 +1,4 @@
-"""A torch.distributed process group whose collectives go through server 0 or the coordinator.
+"""A torch.distributed process group whose collectives go through the control server.
 
 Frameworks use torch.distributed for barriers, metrics and token counts. Unlike gloo or NCCL, this group needs no
 connections between workers, survives the loss of one, and lets the strategies know who is waiting. It is meant for

@@ -1,4 +1,4 @@
-"""Collect the reports of idle workers on shard 0 or the coordinator, announce a stall, and end it at the timeout."""
+"""Collect the reports of idle workers on the control server, announce a stall, and end it at the timeout."""
 
 import logging
 import statistics
@@ -10,13 +10,14 @@ from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind, Header
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.stalls import verdict
-from paceline.diagnosis.stalls.idle_report import IdleAnswer, IdleReport
+from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.verdict import Stall
 from paceline.training.control.membership import Membership
+from paceline.training.control.stalls.messages import IdleAnswer, read_idle_report
 from paceline_core.errors import WorkerHung
 from paceline_core.failures import stalls
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Cause, End, Explanation
+from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
 from paceline_core.lifecycle import limits
 from paceline_core.lifecycle.launch import Launch
 from paceline_core.status import StallStatus
@@ -54,14 +55,14 @@ class StallMonitor:
     def explanation(self) -> Explanation | None:
         """Return the explanation of the latest stall, unless that has passed or names no cause."""
         stall = self._announced
-        return stall.explanation if stall and stall.explanation.cause != Cause.UNKNOWN else None
+        return stall.explanation if stall and stall.explanation.cause != FailureCause.UNKNOWN else None
 
     def serve(self, channel: Channel, hello: Header, _: dict[str, Any]) -> None:
         """Receive a worker's reports until it continues. Each answer says whether it must exit."""
         try:
             channel.reply(FrameKind.READY)
             while True:
-                report = IdleReport.from_json(channel.json(channel.header(idle=True)))
+                report = read_idle_report(channel.json(channel.header(idle=True)))
                 self._membership.check_newest(hello.worker, hello.incarnation)
                 with self._lock:
                     self._reports[hello.worker] = hello, report
@@ -110,7 +111,7 @@ class StallMonitor:
         ]
         workers += [Process(rank) for rank in present - reports.keys()]
         if self._is_ring:  # NCCL, unlike gloo, keeps waiting for a peer that has exited.
-            workers += [Process(rank, step=steps[rank].step or None, end=End(0)) for rank in membership.left]
+            workers += [Process(rank, step=steps[rank].step or None, end=ProcessEnd(0)) for rank in membership.left]
         step = statistics.median(self._measured.step_seconds() or [0.0])
         is_at_rest = len(reports) == len(present) and not membership.awaits_replacement()
         stall = verdict.find(workers, reports, stalls.limit(step, self._timeout), is_at_rest)

@@ -1,4 +1,4 @@
-"""The watchdog's connection to shard 0 or the coordinator, which is open only while its worker is idle."""
+"""The watchdog's connection to the control server, which is open only while its worker is idle."""
 
 import os
 import select
@@ -14,7 +14,8 @@ from paceline.base.transport.messages import Hello
 from paceline.diagnosis._torch.thread_stacks import Frame
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.stalls import own_stacks
-from paceline.diagnosis.stalls.idle_report import IdleAnswer, IdleReport
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline.training.control.stalls.messages import IdleAnswer
 from paceline_core.errors import PacelineError, WorkerHung
 from paceline_core.lifecycle.launch import Launch
 
@@ -89,7 +90,7 @@ class WatchdogLink:
         launch = self._launch
         hello = self._header(FrameKind.HELLO)
         channel = endpoint.connect(
-            launch.servers[0], hello.training, launch.first_server, launch.tls, 0.0, ANSWER_SECONDS
+            launch.servers[0], hello.training, launch.control_server, launch.tls, 0.0, ANSWER_SECONDS
         )
         channel.introduce(hello, Hello(WORKER, "idle"))
         return channel

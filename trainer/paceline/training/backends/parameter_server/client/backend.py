@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import torch
 
 from paceline.base._torch.optimizer_hooks import ParameterStates, distribute_optimizer
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.training.backends.base import WorkerContext
 from paceline.training.backends.parameter_server.client import table_checks
@@ -13,7 +14,7 @@ from paceline.training.backends.parameter_server.client.exchange import Exchange
 from paceline.training.backends.parameter_server.client.session import ServerSession
 from paceline.training.backends.parameter_server.client.table_group import PendingLookups, TableGroup
 from paceline.training.model import embeddings, optimizers
-from paceline.training.model.description import refuse_modules, trained_parameters
+from paceline.training.model.description import refuse_modules
 from paceline.training.model.embeddings import Embedding
 from paceline.training.model.heap import keep_freed_memory
 from paceline.training.model.row_updates import ROW_OPTIMIZERS

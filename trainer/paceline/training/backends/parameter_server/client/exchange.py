@@ -11,12 +11,13 @@ from typing import Any, NamedTuple
 import torch
 
 from paceline.base._torch.optimizer_hooks import ADDED_LATE
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.base.transport.frames import FrameKind, Header
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training._torch.grad_scaler import report_overflow, start_scaling, was_unscaled
 from paceline.training._torch.tensor_watcher import Changed, TensorWatcher
 from paceline.training.backends.parameter_server.client.gradient_buckets import GradientBuckets
@@ -33,7 +34,7 @@ from paceline.training.backends.parameter_server.client.table_group import Table
 from paceline.training.backends.parameter_server.client.untrained_changes import UntrainedChanges, fits
 from paceline.training.backends.parameter_server.messages import PushEnd
 from paceline.training.model import optimizers, weight_checksum
-from paceline.training.model.description import local_parameters, trained_parameters
+from paceline.training.model.description import local_parameters
 from paceline.training.model.signature import Signature
 from paceline.training.model.table_layout import Ids
 from paceline_core.errors import UsageError

@@ -10,10 +10,11 @@ from typing import Any, Generic, TypeVar
 
 import torch
 
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.reporter import Reporter
-from paceline.diagnosis.probe.step_metrics import LastStep
 from paceline.diagnosis.probe.step_record import StepRecords
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.backends.base import ALREADY_DISTRIBUTED, REJOINED, TrainingBackend, WorkerContext
 from paceline.training.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.training.backends.parameter_server.client.session_exchange import SessionExchange
@@ -21,7 +22,7 @@ from paceline.training.backends.parameter_server.messages import VersionNotice
 from paceline.training.control.client import ControlClient
 from paceline.training.control.server_line import ServerLine
 from paceline.training.model import embeddings
-from paceline.training.model.description import describe, trained_parameters, warn_of_frozen
+from paceline.training.model.description import describe, warn_of_frozen
 from paceline.training.recovery.dry_run import DryRun, dry_run
 from paceline.training.recovery.resume import Phase
 from paceline_core.errors import PeerLost, UsageError
@@ -238,7 +239,7 @@ class ServerSession(TrainingBackend, Generic[E]):
         telemetry = self.telemetry
         telemetry.describe(self._observer.device, "paceline", self.launch.node)
         nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
-        self.reporter = telemetry.reporter(self._observer.device, nbytes, total_steps)
+        self.reporter = telemetry.exporting_reporter(self._observer.device, nbytes, total_steps)
         self.control = ControlClient(self.launch, exchange.group.signature, self.reporter, telemetry.clocks_compared)
 
     def _fetch_snapshot(self) -> tuple[bytes, bool]:

@@ -4,7 +4,7 @@ from typing import Protocol
 
 import torch
 
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.training.backends.parameter_server.client.untrained_changes import UntrainedChanges
 from paceline.training.recovery.host import OptimizerGroup

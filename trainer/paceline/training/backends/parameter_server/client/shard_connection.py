@@ -34,7 +34,8 @@ from paceline.training.model import optimizer_state
 from paceline.training.model.signature import Signature
 from paceline.training.model.tensor_bytes import Data, memory
 from paceline_core.errors import PacelineError, PeerLost, ProtocolError, UsageError
-from paceline_core.lifecycle.launch import Launch, Slowed
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.updates.buckets import Bucket, ShardPlan
 
 T = TypeVar("T")

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 import torch
 
 from paceline.base._torch.tensors import uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.training._torch.remote_tensors import check_torch, has_hooks, is_remote
 from paceline.training.backends.parameter_server.client.table import NO_AUTOGRAD, check_options
 from paceline.training.backends.parameter_server.client.table_group import LOADED_STATE
 from paceline.training.model import embeddings, optimizers, row_updates
-from paceline.training.model.description import trained_parameters
 from paceline.training.model.embeddings import Embedding
 from paceline_core.errors import UsageError
 from paceline_core.spec import SERVERS_FIELD, TrainingSpec

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import torch
 
 from paceline.base._torch.device import Readbacks
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
 from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.backends.parameter_server.client.lookups import Lookup
 from paceline.training.backends.parameter_server.client.row_layout import Pull, RowLayout, RowSource
 from paceline.training.backends.parameter_server.client.table import Table

@@ -6,13 +6,14 @@ from typing import Any
 import torch
 
 from paceline.base._torch.optimizer_hooks import on_step
+from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.training.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.training.backends.parameter_server.client.session import ServerSession
 from paceline.training.backends.parameter_server.local_steps.exchange import LocalExchange, merging_optimizer
 from paceline.training.backends.parameter_server.local_steps.learner import Learner, LearnerGradients
 from paceline.training.backends.parameter_server.local_steps.rounds import WorkerRounds
-from paceline.training.model.description import refuse_modules, trained_parameters
+from paceline.training.model.description import refuse_modules
 from paceline_core.errors import UsageError
 
 UNMERGED = (

@@ -18,10 +18,11 @@ import torch
 
 from paceline.base._torch.optimizer_hooks import ADDED_LATE
 from paceline.base._torch.tensors import transient_buffers, uncompiled
+from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.phase_hooks import Observer
-from paceline.diagnosis.probe.step_metrics import LastStep
-from paceline.diagnosis.probe.telemetry import WorkerTelemetry
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training._torch.tensor_watcher import Changed, TensorWatcher
 from paceline.training.backends.parameter_server.client.exchange import (
     Exchange,
@@ -34,7 +35,6 @@ from paceline.training.backends.parameter_server.client.untrained_changes import
 from paceline.training.backends.parameter_server.local_steps.learner import Learner, LearnerExchange, LearnerGradients
 from paceline.training.control.own_process import OwnProcess
 from paceline.training.model import codec
-from paceline.training.model.description import trained_parameters
 from paceline.training.model.signature import TRAINABLE
 from paceline.training.model.tensor_bytes import memory
 from paceline_core.errors import UsageError

@@ -17,7 +17,7 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from paceline.base._torch.device import GLOO, collective_backend
 from paceline.base._torch.process_groups import accelerator_group, gloo_group
-from paceline.diagnosis.probe.step_metrics import LastStep
+from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.training._torch.tensor_watcher import Changed
 from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.buffer_broadcast import Buffers

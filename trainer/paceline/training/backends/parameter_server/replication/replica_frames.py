@@ -11,9 +11,10 @@ from typing import Any
 
 import msgspec
 
+from paceline.base.json_text import Number
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind, Header
-from paceline.base.transport.messages import Message, Number
+from paceline.base.transport.messages import Message
 from paceline.training.backends.parameter_server import untrained_codec
 from paceline.training.backends.parameter_server.server.prepared_update import PreparedUpdate
 from paceline.training.backends.parameter_server.server.shard import Shard

@@ -1,6 +1,5 @@
-"""Turn each step into metrics and a report row, in the control client's thread."""
+"""Turn each step into a report row, outside the training thread."""
 
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,8 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paceline.base._torch import device as devices
-from paceline.base.transport.messages import Number
+from paceline.base.json_text import Number
 from paceline.diagnosis.probe import collector_pauses
 from paceline.diagnosis.probe.collector_pauses import Pause
 from paceline.diagnosis.probe.input_checksums import StepInputs
@@ -18,10 +16,7 @@ from paceline.diagnosis.probe.sample_totals import SampleTotals
 from paceline.diagnosis.probe.stack_sampler import StackSampler
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import BETWEEN, ReportedStep
-from paceline.diagnosis.telemetry import metrics
-from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline_core.diagnosis.analysis import WARM_UP_STEPS
-from paceline_core.reporting.metric_series import Metric
+from paceline_core.diagnosis.measurements import WARM_UP_STEPS, WorkerFacts
 
 LATEST_STEPS = 5
 
@@ -85,30 +80,32 @@ class StepRow:
         return True
 
 
-class StepMetrics:
-    """The recorder of a worker's step metrics."""
+class StepExporter:
+    """A receiver of a worker's measurements, which passes them to a monitoring system. This one drops them."""
 
-    def __init__(
-        self,
-        instruments: Instruments,
-        device: torch.device,
-        gradient_bytes: int,
-        sampling: tuple[StackSampler, SampleTotals] | None = None,
-    ) -> None:
+    def export_steps(self, rows: Sequence[StepRow], reported: Sequence[ReportedStep]) -> None:
+        """Export settled steps. `reported` has the report of each row."""
+
+    def export_values(self, values: Mapping[str, Number]) -> None:
+        """Export the values that the script has reported."""
+
+    def export_facts(self, facts: WorkerFacts) -> None:
+        """Export the state of the worker's machine."""
+
+
+class StepReports:
+    """The maker of one worker's reports from its settled steps."""
+
+    def __init__(self, device: torch.device, sampling: tuple[StackSampler, SampleTotals] | None = None) -> None:
         self._sampling = sampling
         self.latest: Sequence[StepRow] = ()  # The steps of the latest report that had any.
-        self._metrics = instruments
-        self._device = device
-        self._gradient_bytes = gradient_bytes
-        self._traffic = (0, 0)
         self._pauses = collector_pauses.of_process()
         self._pauses.follow(device)
         self._reported = 0  # Steps.
 
     def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
-        """Record settled steps, and return their report rows."""
+        """Return the report rows of settled steps, and add up their sampled stacks."""
         if rows:
-            self._count(rows)
             self.latest = rows[-LATEST_STEPS:]
         pauses = self._pauses.recent()
         warm_up = WARM_UP_STEPS - self._reported
@@ -123,39 +120,11 @@ class StepMetrics:
                 samples = sampler.take(row.queued.end)
                 if not step.is_warm_up:
                     totals.add(row.queued, step.work(), samples, pauses, row.step.waits if sampler.is_on else {})
-        metrics.count_steps(self._metrics, reported)
         return reported
 
     def take_samples(self) -> ReportedSamples | None:
         """Return the sampled stacks of the steps since the last call."""
         return None if self._sampling is None else ReportedSamples.of(self._sampling[1].take())
-
-    def _count(self, rows: Sequence[StepRow]) -> None:
-        instruments = self._metrics
-        moved = [0, 0]
-        for row in rows:
-            moved = [m + max(0, new - old) for m, new, old in zip(moved, row.traffic, self._traffic, strict=True)]
-            self._traffic = row.traffic
-            if row.norm is not None:
-                self._number("gradient", metrics.NORM, float(row.norm))
-        for direction, amount in zip(("sent", "received"), moved, strict=True):
-            instruments.add(metrics.BYTES, amount, direction)
-        instruments.add(metrics.RAW_BYTES, self._gradient_bytes * len(rows))
-
-    def reported(self, values: Mapping[str, Any]) -> dict[str, Number]:
-        """Record the values that the script reported, and return them as numbers."""
-        numbers = {name: Number(value) for name, value in values.items()}
-        if "loss" in numbers:
-            self._number("loss", metrics.LOSS, numbers["loss"])
-        for state, size in devices.memory_use(self._device).items():
-            self._metrics.set(metrics.MEMORY, size, state)
-        return numbers
-
-    def _number(self, where: str, gauge: Metric, value: float) -> None:
-        if math.isfinite(value):
-            self._metrics.set(gauge, value)
-        else:
-            self._metrics.add(metrics.NONFINITE, 1, where)
 
 
 def _report_row(row: StepRow, pauses: Sequence[Pause], is_warm_up: bool) -> ReportedStep:

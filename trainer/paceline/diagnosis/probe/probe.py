@@ -1,12 +1,15 @@
-"""The instruments with which a worker process measures itself."""
+"""The instruments with which a process measures its own training.
 
-import platform
+This package runs in the script's process, in an environment that may have nothing but torch. So it imports only the
+standard library and torch, and NVML's binding if that is installed. import-linter checks this.
+"""
+
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Self
 
-import msgspec
 import torch
 
 from paceline.base._torch import device as devices
@@ -17,18 +20,14 @@ from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.memory_watch import MemoryWatch
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.process_trace import ProcessTrace
-from paceline.diagnosis.probe.reporter import Reporter, TotalCorrection
+from paceline.diagnosis.probe.reporter import SHORT_PERIOD, Reporter, TotalCorrection
 from paceline.diagnosis.probe.sample_totals import SampleTotals
 from paceline.diagnosis.probe.stack_sampler import StackSampler
 from paceline.diagnosis.probe.step_load import StepLoad
-from paceline.diagnosis.probe.step_metrics import StepMetrics
+from paceline.diagnosis.probe.step_rows import StepExporter, StepReports
 from paceline.diagnosis.probe.timed_loaders import TimedLoaders
-from paceline.diagnosis.records.reported_step import ReportedWorker
-from paceline.diagnosis.telemetry import metrics
-from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.diagnosis import samples
-from paceline_core.lifecycle.launch import Launch
-from paceline_core.reporting import metric_series
+from paceline_core.diagnosis.measurements import WorkerFacts
 
 EXCHANGE_SECONDS = 0.001  # Under no_sync, DDP ends a backward pass faster than this.
 FLOAT32 = 'The model computes in float32; use torch.autocast or torch.set_float32_matmul_precision("high").'
@@ -37,10 +36,9 @@ RETRIES = "The allocator ran out of memory and retried; set PYTORCH_CUDA_ALLOC_C
 
 
 @dataclass(frozen=True)
-class WorkerTelemetry:
+class Probe:
     """One worker's instruments."""
 
-    metrics: Instruments
     clock: PhaseClock
     injected_delay: InjectedDelay
     trace: ProcessTrace
@@ -50,29 +48,12 @@ class WorkerTelemetry:
     loaders: TimedLoaders
     sample_limit: int
     after_step: Sequence[Callable[[int], None]] = ()  # The training thread calls these with each step's number.
+    samples_norm: bool = False  # The gradient norm costs a pass over the gradients.
     total_correction: TotalCorrection = field(default_factory=TotalCorrection)
 
     @classmethod
-    def of(
-        cls, launch: Launch, after_step: Sequence[Callable[[int], None]] = (), samples_stacks: bool = False
-    ) -> "WorkerTelemetry":
-        """Create the instruments for the worker that `launch` describes."""
-        has_local_servers = launch.servers[0].startswith("127.0.0.1:") and not launch.spec.ring
-        machine = MachineState(launch.node, launch.workers_per_node, len(launch.servers) if has_local_servers else 0)
-        machine.set_up(collects_together=bool(launch.spec.workers.collect_garbage_every_steps))
-        return replace(
-            cls.on(machine, after_step, samples_stacks),
-            metrics=metrics.of_worker(launch.training, launch.ordinal, metric_series.level(launch.spec)),
-            injected_delay=InjectedDelay(launch.slowdown),
-            trace=ProcessTrace(launch.name, time.perf_counter()),
-            sample_limit=samples.limit_for(launch.world_size),
-        )
-
-    @classmethod
-    def on(
-        cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool
-    ) -> "WorkerTelemetry":
-        """Create instruments that belong to no training, and export no metrics."""
+    def on(cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool) -> Self:
+        """Create instruments that belong to no training."""
         clock = PhaseClock()
         sampler = StackSampler(clock)
         if samples_stacks:
@@ -80,7 +61,6 @@ class WorkerTelemetry:
         loaders = TimedLoaders(clock, sampler.loaders)
         entry_points.observe_gradient_mode(clock.gradient_mode_changed)
         return cls(
-            Instruments((), {}, metrics.DETAILED),
             clock,
             InjectedDelay(None),
             ProcessTrace("", time.perf_counter()),
@@ -97,34 +77,37 @@ class WorkerTelemetry:
             ),
         )
 
-    def reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
-        """Create the queue for the steps of a model on `device`."""
-        step_metrics = StepMetrics(
-            self.metrics, device, gradient_bytes, (self.sampler, SampleTotals(self.sample_limit))
-        )
+    def reporter(
+        self,
+        device: torch.device,
+        total_steps: int | None = None,
+        exporter: StepExporter | None = None,
+        period: float = SHORT_PERIOD,
+    ) -> Reporter:
+        """Create the queue for the steps of a model on `device`, which is emptied every `period` seconds."""
+        reports = StepReports(device, (self.sampler, SampleTotals(self.sample_limit)))
         memory = MemoryWatch(device)
         return Reporter(
-            step_metrics,
-            self.metrics.level,
+            reports,
+            exporter or StepExporter(),
+            period,
             total_steps,
-            partial(self._read_machine, device, step_metrics, memory),
+            partial(self._read_facts, device, reports, memory),
             self.total_correction,
             lambda steps: memory.read(self.loaders.training.pids, time.monotonic(), steps),
         )
 
-    def _read_machine(self, device: torch.device, step_metrics: StepMetrics, memory: MemoryWatch) -> ReportedWorker:
-        passes = [row.step.backward_passes() for row in step_metrics.latest]
+    def _read_facts(self, device: torch.device, reports: StepReports, memory: MemoryWatch) -> WorkerFacts:
+        passes = [row.step.backward_passes() for row in reports.latest]
         exchanges = min((sum(wait >= EXCHANGE_SECONDS for wait in waits) for waits in passes), default=1)
-        script = self.machine.script._replace(
+        script = replace(
+            self.machine.script,
             loader_processes=self.loaders.training.processes,
             has_persistent_loader=self.loaders.training.is_persistent,
             backward_passes=max(map(len, passes), default=1),
             exchanges=1 if self.clock.reduces_in_backward else exchanges,
         )
-        state = self.machine.read(device, script, self._notes(device) or ())
-        if state.throttled is not None:
-            self.metrics.set(metrics.THROTTLED, state.throttled)
-        return msgspec.structs.replace(state, memory=memory.status)
+        return replace(self.machine.read(device), script=script, notes=self._notes(device) or (), memory=memory.status)
 
     @fail_safe("the use of the device")
     def _notes(self, device: torch.device) -> tuple[str, ...]:
@@ -139,15 +122,3 @@ class WorkerTelemetry:
         """Record the size of a batch that the script receives, unless another worker counts the same batch."""
         if not self.machine.repeats_batches:
             self.load.add_samples(count)
-            self.metrics.add(metrics.SAMPLES, count)
-
-    def describe(self, device: torch.device, backend: str, node: str) -> None:
-        """Export where this worker runs."""
-        name = devices.name(device)
-        labels = (name, backend, torch.__version__, metrics.installed("paceline"), node or platform.node())
-        self.metrics.set(metrics.INFO, 1, *labels)
-
-    def clocks_compared(self, offset: float) -> None:
-        """Record how many seconds the server's clock is ahead of this one."""
-        self.trace.align(offset)
-        self.metrics.set(metrics.CLOCK_OFFSET, offset)

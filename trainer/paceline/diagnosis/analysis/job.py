@@ -1,0 +1,54 @@
+"""What the statistics need to know about a job, whether Paceline has started it or only observes it."""
+
+from dataclasses import dataclass
+from typing import Self
+
+from paceline_core import modes
+from paceline_core.errors import SpecError
+from paceline_core.knobs import Knobs
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting import metric_series
+from paceline_core.spec import MAX_WORKERS, Level, Topology
+
+
+@dataclass(frozen=True)
+class Job:
+    """One job, as the process that analyzes it sees it."""
+
+    name: str
+    world_size: int
+    topology: Topology
+    mode: str
+    knobs: Knobs
+    level: Level
+    started: float | None = None  # Unix time, if the job started before this process.
+    covers_all: bool = True  # False on any server but the control server, because those see only their own shard.
+
+    @classmethod
+    def launched(cls, launch: Launch) -> Self:
+        """Describe the training of a server or coordinator."""
+        spec = launch.spec
+        return cls(
+            name=launch.training,
+            world_size=spec.world_size,
+            topology=spec.topology,
+            mode=spec.mode,
+            knobs=spec.knobs,
+            level=metric_series.level(spec),
+            started=launch.started,
+            covers_all=launch.is_control_server,
+        )
+
+    @classmethod
+    def observed(cls, name: str, world_size: int, is_independent: bool = False, started: float | None = None) -> Self:
+        """Describe ranks that step together, or else independently. Raises SpecError if there are too many."""
+        if world_size > MAX_WORKERS:
+            raise SpecError([f"{name}: has {world_size:,} ranks, and at most {MAX_WORKERS:,} can be analyzed"])
+        topology = Topology.PARAMETER_SERVER if is_independent else Topology.ALL_REDUCE
+        mode = modes.mode(modes.INDEPENDENT if is_independent else topology)
+        return cls(name, world_size, topology, mode.name, mode.knobs, metric_series.fitting_level(world_size), started)
+
+    @property
+    def is_ring(self) -> bool:
+        """Return True if the workers combine their gradients among themselves."""
+        return modes.mode(self.mode).ring

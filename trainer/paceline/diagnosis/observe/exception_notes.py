@@ -1,0 +1,49 @@
+"""Note the exception that ends a Python process of an observed command.
+
+The note goes to a local file, so it needs neither torch nor the run folder. A launcher's exception holds the exit codes
+of its ranks.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from paceline.base.files import private_writing
+from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.probe import failure
+from paceline.diagnosis.records.encoding import json_line
+from paceline_core import lazy_bounds as bounds
+from paceline_core.failures.states import ProcessEnd
+
+STOP_SECONDS = 5  # A rank that ends this long after the first one on its machine was killed by torchrun.
+
+
+@dataclass(frozen=True)
+class Note:
+    """The end of one rank, according to itself or to its launcher."""
+
+    rank: bounds.Count
+    end: ProcessEnd
+    restart: str | None = None  # torchrun's count of restarts. It is None in a launcher's note.
+
+
+def note(error: BaseException, settings: Settings) -> None:
+    """Note the exception that ends this process. Raises OSError."""
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
+    with os.fdopen(os.open(settings.notes, flags, private_writing.FILE), "wb") as file:
+        file.write(b"".join(map(json_line, _notes(error))))
+
+
+def _notes(error: Any) -> Iterator[Note]:
+    if not type(error).__module__.startswith(("torch.distributed.elastic", "torch.multiprocessing")):
+        rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0"
+        yield Note(int(rank), failure.end_of(error), os.environ.get("TORCHELASTIC_RESTART_COUNT", ""))
+    elif hasattr(error, "get_first_failure"):
+        _, first = error.get_first_failure()
+        for rank, each in error.failures.items():
+            is_late = each.exitcode == -signal.SIGTERM or each.timestamp > first.timestamp + STOP_SECONDS
+            yield Note(rank, ProcessEnd(each.exitcode, is_stopped=is_late and each is not first))

@@ -1,0 +1,193 @@
+"""The type of result.json, which holds the outcome of a local run, an observed job or a saved report.
+
+Users' programs and other releases read this file. So a key must stay, a new field needs a default, and unknown keys are
+ignored. A run folder may come from anywhere, so a reader must bound each `str` and `float` that it shows.
+"""
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from paceline_core.bounds import MAX_WORKERS, Count, Ranks
+from paceline_core.diagnosis.account import Account
+from paceline_core.failures.states import Explanation
+from paceline_core.status import (
+    BOUNDED,
+    Findings,
+    GoodputStatus,
+    Lenient,
+    LossNotFinite,
+    Quarantine,
+    Reported,
+    Status,
+    Verdict,
+    WorkerStatus,
+)
+
+# The file leaves out the keys that do not apply to its kind of job, and those that were not measured.
+ONLY_OBSERVED = ("observed_attempt", "missing")
+NOT_OBSERVED = (
+    "restarts",
+    "skipped_updates",
+    "failed_saves",
+    "save_error",
+    "loss_not_finite",
+    "gradients_not_finite",
+    "quarantined",
+    "weights_not_finite",
+    "error",
+    "replay_of",
+    "resumed_from",
+    "machine",
+)
+MEASURED = (
+    "topology",
+    "strategy",
+    "version",
+    "applied_updates",
+    "skipped_updates",
+    "failed_saves",
+    "workers",
+    "missing",
+    "account",
+    "findings",
+    "verdict",
+    "goodput",
+    "warnings",
+)
+
+
+class Restart(Struct, frozen=True):
+    """One restart, of a single replica or of all of them."""
+
+    replica: str = ""
+    message: str = ""
+    alone: bool = True  # The replica was replaced, while the others continued or waited.
+    step: Count | None = None  # The checkpoint step that all resumed from; None if from scratch or `alone`.
+    seconds: float = 0.0  # Time since the start of the run.
+
+
+class Failure(Struct, frozen=True):
+    """The root cause of a failed run."""
+
+    replica: str
+    message: str = ""
+    traceback: str = ""
+    victims: Annotated[tuple[str, ...], Meta(max_length=MAX_WORKERS)] = ()  # The replicas that stopped because of it.
+    kind: str = ""  # The type of the exception.
+    victim: bool = False  # Even this replica has only lost a peer.
+    restart: bool = False  # A restart might have helped.
+    explanation: Explanation | None = None
+
+
+class Result(Lenient, kw_only=True):
+    """The contents of result.json."""
+
+    ESSENTIAL = (
+        "result",
+        "training",
+        "strategy",
+        "started",
+        "duration_seconds",
+        "restarts",
+        "weights_sha256",
+        "weights_not_finite",
+        "error",
+        "replay_of",
+        "resumed_from",
+        "machine",
+    )
+
+    result: str = "Unknown"  # Succeeded, Failed, Interrupted, Restarted or Ended.
+    exit_code: int | None = None
+    training: str | None = None
+    observed_attempt: Count | None = None  # None unless `paceline observe` has written the file.
+    topology: str | None = None
+    strategy: str | None = None  # None if nothing was measured.
+    started: str | None = None  # ISO 8601.
+    duration_seconds: float | None = None
+    restarts: tuple[Restart, ...] = ()
+    version: Count = 0
+    applied_updates: Count | None = None  # Older releases do not write it.
+    skipped_updates: Count = 0
+    failed_saves: Count = 0
+    save_error: str | None = None  # Why the latest save failed.
+    workers: Annotated[tuple[WorkerStatus, ...], Meta(max_length=MAX_WORKERS)] = ()
+    missing: Ranks = ()  # The ranks without measurements.
+    account: Account | None = None
+    findings: Findings = ()
+    verdict: Verdict | None = None
+    goodput: GoodputStatus | None = None
+    reported: Reported = field(default_factory=dict)  # By worker 0.
+    weights_sha256: str | None = None
+    loss_not_finite: LossNotFinite | None = None
+    gradients_not_finite: dict[str, Count] = field(default_factory=dict)  # Steps, by the worker's name.
+    quarantined: Annotated[tuple[Quarantine, ...], BOUNDED] = ()
+    weights_not_finite: str | None = None  # The name of a non-finite tensor.
+    warnings: tuple[str, ...] = ()
+    error: Failure | None = None
+    explanation: Explanation | None = None
+    replay_of: str | None = None
+    resumed_from: str | None = None  # The location of a checkpoint.
+    folder: str = ""
+    machine: Annotated[dict[str, int | float | str | None], BOUNDED] = field(default_factory=dict)
+
+    def with_measurements(self, status: Status) -> "Result":
+        """Return this result with what the job's last status says about the whole run."""
+        return msgspec.structs.replace(
+            self,
+            version=status.version,
+            applied_updates=status.updates,
+            workers=status.workers,
+            missing=status.missing,
+            account=status.account,
+            findings=status.overall_findings,
+            verdict=status.overall_verdict,
+            loss_not_finite=status.loss_not_finite,
+            gradients_not_finite=status.gradients_not_finite,
+            quarantined=status.quarantined,
+        )
+
+    def last_status(self) -> Status | None:
+        """Return as much of the job's last status as the result holds, or None if it has no workers."""
+        if not self.workers:
+            return None
+        return Status(
+            self.workers,
+            training=self.training or "",
+            topology=self.topology or "",
+            strategy=self.strategy or "",
+            version=self.version,
+            applied_updates=self.applied_updates,
+            skipped_updates=self.skipped_updates,
+            missing=self.missing,
+            account=self.account,
+            overall_findings=self.findings,
+            overall_verdict=self.verdict,
+            goodput=self.goodput,
+            loss_not_finite=self.loss_not_finite,
+            gradients_not_finite=self.gradients_not_finite,
+            quarantined=self.quarantined,
+            weights_not_finite=self.weights_not_finite,
+            explanation=self.explanation,
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON object."""
+        left_out = set(ONLY_OBSERVED if self.observed_attempt is None else NOT_OBSERVED)
+        if self.strategy is None:
+            left_out.update(MEASURED)
+        return {key: value for key, value in msgspec.to_builtins(self).items() if key not in left_out}
+
+    @property
+    def full_restarts(self) -> list[Restart]:
+        """Return the restarts of all replicas, each of which starts a new step log."""
+        return [restart for restart in self.restarts if not restart.alone]
+
+    @property
+    def failure(self) -> str:
+        """Return a one-line reason for the failure, or an empty string if the run did not fail."""
+        if self.explanation is not None:
+            return self.explanation.message
+        return f"{self.error.replica}: {self.error.message}" if self.error else ""
