@@ -5,8 +5,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline-unchanged
 spec:
   failurePolicy: Fail
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline-unchanged
 spec:
   policyName: paceline-unchanged
@@ -56,8 +56,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline
   namespace: paceline-system
 spec:
@@ -76,8 +76,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline
   namespace: paceline-system
 spec:
@@ -95,8 +95,8 @@ spec:
         app.kubernetes.io/instance: paceline
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: paceline-operator
-        app.kubernetes.io/version: 0.3.0
-        helm.sh/chart: paceline-0.3.0
+        app.kubernetes.io/version: 0.4.0
+        helm.sh/chart: paceline-0.4.0
     spec:
       containers:
       - env:
@@ -120,7 +120,7 @@ spec:
           value: '60'
         - name: PACELINE_OPERATOR_METRICS_FROM
           value: '[]'
-        image: localhost/paceline/operator:0.3.0
+        image: localhost/paceline/operator:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           httpGet:
@@ -171,8 +171,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline
   namespace: paceline-system
 ---
@@ -183,8 +183,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline
 rules:
 - apiGroups:
@@ -295,8 +295,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -314,8 +314,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline-lease
   namespace: paceline-system
 rules:
@@ -342,8 +342,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline-lease
   namespace: paceline-system
 roleRef:
@@ -362,8 +362,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
   name: paceline-metrics
   namespace: paceline-system
 spec:
@@ -448,12 +448,12 @@ spec:
   - args:
     - --namespace=paceline-system
     - --name=paceline-test
-    - --image=localhost/paceline/trainer:0.3.0
+    - --image=localhost/paceline/trainer:0.4.0
     command:
     - python3
     - -m
     - paceline_operator.helm_test
-    image: localhost/paceline/operator:0.3.0
+    image: localhost/paceline/operator:0.4.0
     imagePullPolicy: IfNotPresent
     name: test
     securityContext:
@@ -478,8 +478,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
@@ -503,8 +503,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.3.0
-    helm.sh/chart: paceline-0.3.0
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
   name: paceline-edit

@@ -30,7 +30,7 @@ SCRIPT = Path(__file__).with_name("cluster")
 IMAGES_SCRIPT = Path(__file__).with_name("images")
 CHART = ROOT / "charts/paceline"
 HOME = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"))
-IMAGE = "localhost/paceline/trainer:0.3.0"
+IMAGE = "localhost/paceline/trainer:0.4.0"
 NODE = "10.200.0.2"  # The address of the test cluster's node, in its own network namespace.
 GPU = "nvidia.com/gpu"
 SYSTEM = "paceline-system"
@@ -210,7 +210,7 @@ class Trainings:
         return body if status == http.HTTPStatus.OK else ""
 
     def live_status(self, pod: str) -> dict[str, Any]:
-        """Return the /status of server 0 or the coordinator in this pod."""
+        """Return the /status of the control server in this pod."""
         ask = "import urllib.request as u; print(u.urlopen('http://localhost:9090/status').read().decode())"
         return json.loads(self.kubectl("exec", pod, "--", "python", "-c", ask))
 

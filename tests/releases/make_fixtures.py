@@ -24,6 +24,7 @@ WITHOUT_CLIENT_AND_FRAMEWORKS = ("f05779f", "a51ea20")
 WITHOUT_FRAMEWORK_FIXTURES = "d6ab2bd6"
 WITHOUT_SHARDS_AND_TABLES = ("f05779f", "a51ea20", "5c49047")
 WITHOUT_OBSERVE_AND_FROZEN_FILES = (*WITHOUT_SHARDS_AND_TABLES, "d6ab2bd6")
+WITHOUT_SHARED_FOLDERS_AND_EXPLANATIONS = (*WITHOUT_OBSERVE_AND_FROZEN_FILES, "7b1c5131")
 WITH_RESULTS = {"Sharded": "with_shards.py", "Tables": "with_tables.py", "Straggler": "longer.py"}
 FRAMEWORKS = {"Trainer": "with_trainer.py", "Lightning": "with_lightning.py"}
 # Each checkpoint's script, and the training of `strategies` that it uses.
@@ -72,6 +73,10 @@ def main(commits: list[str]) -> None:
                 record_observed_job(source, target / "observed")
                 python(source, HERE / "record_working_directory.py", "unfinished")
                 copy_files(source, "unfinished", target / "working_directory")
+            if commit not in WITHOUT_SHARED_FOLDERS_AND_EXPLANATIONS:
+                record_failed_job(source, target / "explained")
+                python(source, HERE / "record_shared_folders.py", "with-shared-folders")
+                copy_files(source, "with-shared-folders", target / "shared_folders")
 
 
 def drop_earlier_interfaces(commit: str) -> None:
@@ -140,10 +145,20 @@ def record_resumable(source: Path, commit: str, target: Path) -> None:
 
 
 def record_observed_job(source: Path, target: Path) -> None:
+    python(source, *observe("observed", "with_ddp.py"))
+    copy_files(source, "observed", target)
+
+
+def record_failed_job(source: Path, target: Path) -> None:
+    python(source, *observe("explained", "with_failing_rank.py"), exit_code=1)
+    copy_files(source, "explained", target)
+
+
+def observe(folder: str, script: str) -> list[str]:
+    """Return Python's arguments for observing a script on two ranks."""
     rendezvous = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", *rendezvous]
-    python(source, "-m", "paceline.cli", "observe", "--run-dir", "observed", "--", *torchrun, "with_ddp.py")
-    copy_files(source, "observed", target)
+    return ["-m", "paceline.cli", "observe", "--run-dir", folder, "--", *torchrun, script]
 
 
 def store_checkpoint(source: Path, name: str, target: Path, kind: str) -> None:
@@ -200,11 +215,12 @@ def anonymous(file: Path, source: Path) -> bytes:
     return content
 
 
-def python(source: Path, *arguments: str | Path) -> None:
+def python(source: Path, *arguments: str | Path, exit_code: int = 0) -> None:
     """Run Python on the exported release instead of the installed code."""
     path = os.pathsep.join(str(source / folder) for folder in ("trainer", "operator", "."))
     environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    subprocess.run([sys.executable, "-P", *arguments], cwd=source, env=environment, check=True)
+    done = subprocess.run([sys.executable, "-P", *arguments], cwd=source, env=environment)
+    assert done.returncode == exit_code, done
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import yaml
-from paceline_core.launch import Launch, Role, replicas
-from paceline_core.results_policy import Results
 
 from paceline_core import validation
+from paceline_core.launch import Launch, Role, replicas
+from paceline_core.results_policy import Results
 
 UID = "01234567-89ab-cdef-0123-456789abcdef"
 WORKER = """

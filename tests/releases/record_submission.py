@@ -11,10 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paceline_core.launch import Launch, Role
-
 from paceline.client import Script, Submission, code_delivery, code_upload
 from paceline_core import validation
+from paceline_core.launch import Launch, Role
 from tests.support.runs import manifest
 
 

@@ -11,9 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from paceline_core.launch import Launch, Role
-
 from paceline_core import results_policy, validation
+from paceline_core.launch import Launch, Role
 from tests.support.runs import manifest
 
 FIRST_UID = "11111111-1111-1111-1111-111111111111"
