@@ -13,7 +13,13 @@ settings.register_profile("paceline", settings.get_profile("ci"), derandomize="P
 settings.load_profile("paceline")
 
 pytest.register_assert_rewrite("tests.support", "tests.compatibility.checks", "tests.cuda.jobs")
-pytest_plugins = ["pytester", "tests.support.collection", "tests.support.tiers", "tests.support.fork_plugin"]
+pytest_plugins = [
+    "pytester",
+    "tests.support.collection",
+    "tests.support.cpu_time",
+    "tests.support.tiers",
+    "tests.support.fork_plugin",
+]
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:

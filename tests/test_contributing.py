@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from tests.support.runs import manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.runs import script
 
 ROOT = Path(__file__).parents[1]
@@ -66,8 +67,8 @@ def copy(tmp_path: Path) -> Copy:
     assert len(code) == 1
     (repository.folder / STRATEGIES / "share.py").write_text(code[0])
     table = repository.folder / STRATEGIES / "__init__.py"
-    text = table.read_text().replace("    )\n}", "        SHARE,\n    )\n}")
-    text = text.replace("\nSTRATEGIES:", "\nfrom paceline_core.strategies.share import SHARE\n\nSTRATEGIES:")
+    text = edited(table.read_text(), {"    )\n}": "        SHARE,\n    )\n}"})
+    text = edited(text, {"\nSTRATEGIES:": "\nfrom paceline_core.strategies.share import SHARE\n\nSTRATEGIES:"})
     table.write_text(text)
     return repository
 

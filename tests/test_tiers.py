@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support import promises
+from tests.support.script_edits import edited
 
 SUITE = """
 import pytest
@@ -46,7 +47,7 @@ def test_promised_test_must_run_in_ci(pytester, suite, monkeypatch, promised, is
 
 
 def test_sweep_except_rejects_an_unknown_id(pytester, suite):
-    pytester.makepyfile(SUITE.replace('"1"', '"3"'))
+    pytester.makepyfile(edited(SUITE, {'"1"': '"3"'}))
     suite().stderr.fnmatch_lines(["*sweep_except names *test_table?3?, which does not exist*"])
 
 

@@ -1,11 +1,13 @@
-"""Trainings in the queues of real Kueue, with its webhooks and its pod integration turned on."""
+"""Trainings in the queues of real Kueue, with its webhooks and its pod integration turned on.
+
+Compiling Kueue takes 10 CPU minutes, so only the sweep runs these. CI has test_workloads.py instead.
+"""
 
 import json
 
 import pytest
 
 from tests.cluster.conftest import (
-    API,
     OWN_ONLY,
     checkpoint_volume,
     container_of,
@@ -18,13 +20,16 @@ from tests.cluster.conftest import (
 from tests.support import schedulers
 from tests.support.cluster_checkpoints import NAME, a_training, saved, sha, undisturbed
 from tests.support.cluster_trouble import suspend
-from tests.support.schedulers import KUEUE, apply, kueue_object
+from tests.support.queues import NODE, PRIORITY, QUEUE, TOLERATION, holds, queued, workloads
+from tests.support.schedulers import apply, kueue_object
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("kueue"), OWN_ONLY]
-QUEUE = "kueue.x-k8s.io/queue-name"
-PRIORITY = "kueue.x-k8s.io/priority-class"
-NODE = {"kubernetes.io/hostname": "node0"}
-TOLERATION = {"key": "reserved", "operator": "Exists", "effect": "NoSchedule"}
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.sweep,
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("kueue"),
+    OWN_ONLY,
+]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -47,21 +52,6 @@ def share(teams, quota, **flavor):
     for team in teams:
         kubectl("label", "namespace", team.namespace, f"{schedulers.MANAGED}=true")
         team.apply(kueue_object("LocalQueue", "default", spec={"clusterQueue": name}))
-
-
-def queued(manifest, **labels):
-    manifest["metadata"]["labels"] = {QUEUE: "default", **labels}
-    return manifest
-
-
-def workloads(team):
-    return API.get(f"/apis/{KUEUE}/namespaces/{team.namespace}/workloads")["items"]
-
-
-def holds(team, condition):
-    """Return the reason of a condition that is true of the team's only Workload, or None."""
-    conditions = [each for workload in workloads(team) for each in workload.get("status", {}).get("conditions", ())]
-    return next((each["reason"] for each in conditions if (each["type"], each["status"]) == (condition, "True")), None)
 
 
 def test_preempted_training_resumes_to_the_same_weights(trainings, tmp_path):

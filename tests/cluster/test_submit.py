@@ -25,6 +25,7 @@ from tests.cluster.conftest import (
     training,
     wait_for,
 )
+from tests.support.script_edits import edited
 from tests.support.wheels import write_requirements
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -115,7 +116,7 @@ def test_submit_follow_and_replace_a_project_folder(trainings: Trainings, user: 
     assert (final_weight(results), (results / "out/note.txt").read_text()) == (10, "first 42")
     first = code_secrets(trainings)
 
-    helper.write_text(helper.read_text().replace("first", "second"))
+    helper.write_text(edited(helper.read_text(), {"first": "second"}))
     user.is_refused("submit train.py", ":alice, Succeeded at step 5): choose another --name")
     assert "runs/" not in user.paceline("submit train.py --list-files")
     output = user.paceline("submit train.py --workers 1 --strategy Synchronous --follow --replace")

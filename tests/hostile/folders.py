@@ -18,6 +18,7 @@ from tests.support.run_builders import (
     straggling,
     write_steps,
 )
+from tests.support.script_edits import edited
 
 ESCAPE = "\x1b[31mred\x1b]0;title\x07\u202e\x9b\x7f"
 SECRET = "root:x:0:0"
@@ -35,7 +36,7 @@ def a_good_run(folder: Path, **files: Any) -> None:
     for replica in ("ps-0", "worker-0"):
         (folder / "traces" / f"{replica}.json").write_text(json.dumps(a_trace(replica)))
     manifest = (folder / "manifest.yaml").read_text()
-    (folder / "manifest.yaml").write_text(manifest.replace("strategy: Synchronous", "strategy: Asynchronous"))
+    (folder / "manifest.yaml").write_text(edited(manifest, {"strategy: Synchronous": "strategy: Asynchronous"}))
     (folder / "arrivals-ps-0.csv").write_text(ARRIVALS + "".join(f"join,0,{w},0,0,0,,0\n" for w in range(4)))
 
 

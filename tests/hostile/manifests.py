@@ -4,6 +4,8 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.script_edits import edited
+
 ESCAPE = "\x1b[31mred\x1b]0;title\x07"
 HEAD = "apiVersion: paceline.dev/v1alpha1\nkind: DistributedTraining\nmetadata: {name: t}\n"
 CONTAINER = "{name: trainer, command: [python, train.py]}"
@@ -153,7 +155,7 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {  # name -> what the file says, p
     ),
     "a program with NUL": (a_manifest(container='{name: trainer, command: ["a\\0"]}'), "command[0]: 'a\\x00'"),
     "a folder with NUL": (with_container('workingDir: "a\\0"'), "workingDir: 'a\\x00'"),
-    "a name with a line end": (a_manifest().replace("{name: t}", '{name: "t\\n"}'), "metadata.name: 't\\n'"),
+    "a name with a line end": (edited(a_manifest(), {"{name: t}": '{name: "t\\n"}'}), "metadata.name: 't\\n'"),
 }
 SMALL = {name for name, (text, _) in REFUSED.items() if len(text) < 100_000}
 

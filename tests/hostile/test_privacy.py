@@ -15,6 +15,7 @@ from paceline.base.files import private_writing
 from paceline.base.manifest.redaction import HIDDEN, masked, redacted, secret
 from tests.support.runs import command, environment, write
 from tests.support.runs import manifest as a_training
+from tests.support.script_edits import edited
 from tests.support.seeds import examples
 
 from . import folders
@@ -56,7 +57,7 @@ spec:
     spec:
      containers:
      - name: trainer
-       env: {VARIABLES.replace(chr(10), chr(10) + " ")[:-1]}
+       env: {edited(VARIABLES, {chr(10): chr(10) + " "})[:-1]}
        command: [python, train.py]
 """
 
@@ -136,7 +137,7 @@ def test_secrets_are_masked_in_any_yaml_style(variables: list[tuple[bool, str, s
         value = value.replace("&a", f"&a{number}")
         named, valued = f"name: TOKEN_{number}\n", f"value:{space}{value}\n"
         rows += f"       - {valued}         {named}" if first else f"       - {named}         {valued}"
-    text = TEXT.replace(TEXT[TEXT.index("       - {name: TOKEN") : TEXT.index("       command")], rows)
+    text = edited(TEXT, {TEXT[TEXT.index("       - {name: TOKEN") : TEXT.index("       command")]: rows})
     manifest.one(text, Path("x"))
     out = masked(text)
     assert "hunter2" not in out
@@ -180,8 +181,9 @@ def test_replay_compares_specs_except_for_secrets(
     assert callable(copied)
 
     def made(env: str) -> str:
-        return with_container(f"env: {env}").replace(
-            "topology: ParameterServer", "topology: ParameterServer, parameterServer: {strategy: Asynchronous}"
+        return edited(
+            with_container(f"env: {env}"),
+            {"topology: ParameterServer": "topology: ParameterServer, parameterServer: {strategy: Asynchronous}"},
         )
 
     folders.a_good_run(tmp_path / "run")

@@ -16,6 +16,7 @@ import yaml
 from tests.cluster.conftest import wait_for
 from tests.control_plane.control_plane import free_ports
 from tests.support.charts_monitoring import RULES, snippet
+from tests.support.script_edits import edited
 
 STEP_SECONDS = 5  # between the points of a graph
 Sample = tuple[dict[str, str], float]
@@ -98,7 +99,7 @@ def prometheus(folder: Path, config: dict[str, Any]) -> Iterator[Api]:
 
 def hurried() -> str:
     """The chart's rules, evaluated every two seconds."""
-    return RULES.read_text().replace("interval: 30s", "interval: 2s")
+    return edited(RULES.read_text(), {"interval: 30s": "interval: 2s"})
 
 
 def configured(folder: Path, targets: Sequence[str]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.runs import command, environment, manifest, write
+from tests.support.script_edits import edited
 
 WORKERS, STEPS, PAUSE = 3, 3000, 0.1
 SLOW, LATE = "1", 0.15  # the slow worker, and by how many seconds
@@ -62,7 +63,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
 def script(before: str = "") -> str:
     """Trains for minutes; `before` comes first."""
-    return SCRIPT.replace("BEFORE", before)
+    return edited(SCRIPT, {"BEFORE": before})
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from tests.observability import browser, grafana, runs
 from tests.observability.drawing import PICTURES, Page
 from tests.observability.prometheus import configured, prometheus
 from tests.observability.runs import Asked, Training, end
+from tests.support.script_edits import edited
 
 pytestmark = [pytest.mark.slow, pytest.mark.sweep, pytest.mark.timeout(900)]
 SLOW_FROM, SLOW_UNTIL, STALLED_FROM, STALLED_UNTIL, NOT_FINITE, KILLED, ENDS = 20, 80, 95, 110, 120, 130, 148  # s
@@ -48,8 +49,8 @@ def with_times(text: str) -> str:
 def page(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     """Run the training through all its incidents, and yield its dashboard."""
     folder = tmp_path_factory.mktemp("drawn")
-    script = runs.script(runs.TOGETHER + CLOCK + with_times(DELAYS)).replace(
-        "paceline.report(loss=loss)", with_times(REPORTED)
+    script = edited(
+        runs.script(runs.TOGETHER + CLOCK + with_times(DELAYS)), {"paceline.report(loss=loss)": with_times(REPORTED)}
     )
     plan = Asked("happens", "Synchronous", more={"checkpoint": {"everySteps": 20}})
     with ExitStack() as stack:

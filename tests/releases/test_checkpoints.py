@@ -8,6 +8,7 @@ import pytest
 from paceline import cli
 from tests.releases import FIXTURES
 from tests.releases.stored_runs import copy_run, run_again, weights
+from tests.support.script_edits import edited
 
 STEPS_LEFT = {
     "Synchronous": 7,
@@ -23,11 +24,13 @@ STEPS_LEFT = {
 }
 CHECKPOINTS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/resumed/*"))
 FIRST_IN_7B1C5131 = {"RegisteredShards": 4, "Frozen": 5, "FrozenShards": 5}  # With their formats.
+WITH_RECORD_IN_CI = ("Frozen", "RegisteredShards")  # 610d7481 adds a record of the run, for servers and for shards.
 
 
 def is_in_sweep(release: str, name: str) -> bool:
-    """Return True for Lightning, and for a row of 7b1c5131 whose format an earlier release's row covers."""
-    return name == "Lightning" or (release == "7b1c5131" and name not in FIRST_IN_7B1C5131)
+    """Return True for Lightning, and for a row whose format an earlier release's row covers."""
+    new_formats = {"7b1c5131": FIRST_IN_7B1C5131, "610d7481": WITH_RECORD_IN_CI}
+    return name == "Lightning" or name not in new_formats.get(release, [name])
 
 
 RESUMED = [pytest.param(*row, marks=[pytest.mark.sweep] * is_in_sweep(*row)) for row in CHECKPOINTS]
@@ -47,6 +50,15 @@ def test_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) ->
     workers = len(resumed.result["workers"])
     assert resumed.output.count(f"this process trained {STEPS_LEFT[name]} steps") == workers, resumed.output
     assert weights(resumed.folder) == weights(FIXTURES / release / "resumed" / name)
+
+
+@pytest.mark.slow
+def test_resume_compares_itself_with_a_released_record_of_the_run(tmp_path: Path) -> None:
+    stored = copy_run("610d7481", "AllReduce", tmp_path)
+    manifest = stored / "manifest.yaml"
+    manifest.write_text(edited(manifest.read_text(), {"replicas: 2": "replicas: 1"}))
+    resumed = run_again(stored, tmp_path / "resumed", "--resume", str(stored))
+    assert any("differs from its checkpoint" in warning for warning in resumed.result["warnings"]), resumed.output
 
 
 @pytest.mark.parametrize(("release", "name"), CHECKPOINTS)

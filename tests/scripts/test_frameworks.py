@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.trainer.conftest import run
 
 __all__ = ["run"]
 
 HERE = Path(__file__).parent / "frameworks"
 LIBRARIES = {"accelerate_loop": "accelerate", "trainer": "transformers", "lightning_module": "lightning"}
-pytestmark = [pytest.mark.slow, pytest.mark.seconds(60)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
@@ -42,7 +43,7 @@ def test_framework_trains_without_its_own_launcher(run: Run, tmp_path: Path, nam
 )
 def test_resume_error_names_the_integration_to_use(run, tmp_path, name, old, new, advice):
     shutil.copy(HERE / "data.py", tmp_path)
-    script = (HERE / f"{name}_servers.py").read_text().replace(old, new)
+    script = edited((HERE / f"{name}_servers.py").read_text(), {old: new})
     first = run(script, checkpoint={"everySteps": 50})
     assert first.code == 0, first.output
     assert ("average_tokens_across_devices has no effect" in first.output) == (name == "trainer")

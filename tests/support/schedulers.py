@@ -78,6 +78,18 @@ def kueue() -> Iterator[None]:
         kubectl("delete", "-n", "kueue-system", "deploy/kueue-controller-manager")
 
 
+def install_kueue_definitions():
+    """Install the CRDs that the operator uses, without Kueue's controller and webhooks."""
+    fetch("definitions")
+    for plural in ("workloads", "resourceflavors", "workloadpriorityclasses"):
+        text = (FOLDER / f"kueue-definitions/kueue.x-k8s.io_{plural}.yaml").read_text()
+        definition = yaml.load(text, yaml.CSafeLoader)
+        for version in definition["spec"]["versions"]:
+            version["served"] = version["storage"]  # Old versions would need the conversion webhook.
+        kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", text=json.dumps(definition))
+        kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
+
+
 def install_pod_groups(scheduler):
     """Install a scheduler's PodGroup CRD, and return its name."""
     fetch("definitions")

@@ -16,6 +16,7 @@ from paceline_core.manifest.validation import training
 from paceline_core.modes import MODES
 from tests.support import simulated_device
 from tests.support.runs import command, environment, manifest, write
+from tests.support.script_edits import edited
 
 EXAMPLES = Path(__file__).parents[2] / "manifests/examples"
 PRETRAINED = "EleutherAI/pythia-14m"  # the smallest that learns at once: 28 MB to download
@@ -49,7 +50,7 @@ def test_digits_examples_reach_97_percent_accuracy(tmp_path: Path, name: str) ->
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_language_model_learns_and_resumes_exactly(tmp_path: Path) -> None:
-    text = (EXAMPLES / "language.yaml").read_text().replace("language]", "language, --steps, '12']")
+    text = edited((EXAMPLES / "language.yaml").read_text(), {"language]": "language, --steps, '12']"})
     (tmp_path / "short.yaml").write_text(text + "  checkpoint: {everySteps: 8}\n")
     results = []
     for name, more in (("run", []), ("resumed", ["--resume", str(tmp_path / "run")])):

@@ -6,8 +6,8 @@ ignored. A run folder may come from anywhere, so a reader must bound each `str` 
 
 from typing import Annotated, Any
 
-import msgspec
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
 from paceline_core.bounds import MAX_WORKERS, Count, Ranks
 from paceline_core.diagnosis.account import Account
@@ -135,7 +135,7 @@ class Result(Lenient, kw_only=True):
 
     def with_measurements(self, status: Status) -> "Result":
         """Return this result with what the job's last status says about the whole run."""
-        return msgspec.structs.replace(
+        return replace(
             self,
             version=status.version,
             applied_updates=status.updates,
@@ -178,7 +178,7 @@ class Result(Lenient, kw_only=True):
         left_out = set(ONLY_OBSERVED if self.observed_attempt is None else NOT_OBSERVED)
         if self.strategy is None:
             left_out.update(MEASURED)
-        return {key: value for key, value in msgspec.to_builtins(self).items() if key not in left_out}
+        return {key: value for key, value in super().to_json().items() if key not in left_out}
 
     @property
     def full_restarts(self) -> list[Restart]:

@@ -174,6 +174,14 @@ class Lenient(Struct, kw_only=True):
                         raise ValueError(f"{each.name}{path.rstrip('`')}: {problem}") from None
         return cls(**values)
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON object."""
+        document: dict[str, Any] = msgspec.to_builtins(self)
+        for worker in document.get("workers", ()):
+            if worker["memory"]:  # Readers limit a document's values, so those that have their default are left out.
+                worker["memory"] = {name: value for name, value in worker["memory"].items() if value}
+        return document
+
 
 class Document(Lenient, kw_only=True):
     """The fields that /status and the final summary share."""
@@ -187,7 +195,7 @@ class Document(Lenient, kw_only=True):
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""
-        return {**msgspec.to_builtins(self), "checkpoint": self.checkpoint and self.checkpoint.to_json()}
+        return {**super().to_json(), "checkpoint": self.checkpoint and self.checkpoint.to_json()}
 
 
 class Status(Document):

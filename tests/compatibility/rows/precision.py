@@ -1,6 +1,7 @@
 """Mixed precision, and clipping of gradients."""
 
 from tests.compatibility.table import Row
+from tests.support.script_edits import edited
 
 START = """
 model = net()
@@ -29,7 +30,7 @@ HALF = 4e-3  # a half precision forward pass on other parts of a batch
 
 
 def scaled(dtype: str, between: str = "", bad: str = "False") -> str:
-    return SCALED.replace("DTYPE", dtype).replace("BETWEEN", between or "pass").replace("BAD", bad)
+    return edited(SCALED, {"DTYPE": dtype, "BETWEEN": between or "pass", "BAD": bad})
 
 
 DESCENT = ("torch.optim.AdamW(model.parameters(), lr=0.01)", "torch.optim.SGD(model.parameters(), lr=0.1)")
@@ -60,24 +61,27 @@ for step in range(STEPS):
     ),
     Row(
         "GradScaler alone, in full precision",
-        scaled("float16").replace('torch.autocast("cpu", torch.float16)', "torch.enable_grad()"),
+        edited(scaled("float16"), {'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"}),
     ),
     Row(
         "GradScaler with `fused=True`",
-        scaled("float16")
-        .replace("lr=0.01)", "lr=0.01, fused=True)")
-        .replace('torch.autocast("cpu", torch.float16)', "torch.enable_grad()"),
+        edited(
+            scaled("float16"),
+            {"lr=0.01)": "lr=0.01, fused=True)", 'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"},
+        ),
     ),
     Row(
         "GradScaler: an overflow on one worker is skipped by all",
-        scaled("float16", bad="step == 2 and (R == 1 or not SHARED)").replace(
-            'torch.autocast("cpu", torch.float16)', "torch.enable_grad()"
+        edited(
+            scaled("float16", bad="step == 2 and (R == 1 or not SHARED)"),
+            {'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"},
         ),
     ),
     Row(
         "`scaler.unscale_`, then `clip_grad_norm_`",
-        scaled("float16", "scaler.unscale_(optimizer); nn.utils.clip_grad_norm_(model.parameters(), 0.1)").replace(
-            'torch.autocast("cpu", torch.float16)', "torch.enable_grad()"
+        edited(
+            scaled("float16", "scaler.unscale_(optimizer); nn.utils.clip_grad_norm_(model.parameters(), 0.1)"),
+            {'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"},
         ),
         compared=LOCALLY,
         note=CLIPPED,
@@ -126,9 +130,14 @@ for step in range(STEPS):
     ),
     Row(
         "`gradients.maxNorm` with GradScaler",
-        scaled(
-            "float16", "if ALONE: scaler.unscale_(optimizer); nn.utils.clip_grad_norm_(model.parameters(), 0.1)"
-        ).replace('torch.autocast("cpu", torch.float16)', "torch.enable_grad()"),
+        edited(
+            (
+                scaled(
+                    "float16", "if ALONE: scaler.unscale_(optimizer); nn.utils.clip_grad_norm_(model.parameters(), 0.1)"
+                )
+            ),
+            {'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"},
+        ),
         spec={"gradients": {"maxNorm": 0.1}},
     ),
     Row(

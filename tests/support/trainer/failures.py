@@ -1,5 +1,7 @@
 """Helpers for trainer/launch/test_failures.py and the tests that build on it."""
 
+from tests.support.script_edits import edited
+
 SCRIPT = """
 import torch, paceline
 torch.manual_seed(0)
@@ -17,4 +19,4 @@ for step in range(30):
 
 
 def with_line(mark: str, line: str) -> str:
-    return SCRIPT.replace(f"#{mark}", line)
+    return edited(SCRIPT, {f"#{mark}": line})

@@ -6,6 +6,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support.runs import Outcome
+from tests.support.script_edits import edited
 
 
 def local(**settings: Any) -> dict[str, Any]:
@@ -61,4 +62,4 @@ print(f"made {seen} steps, finished {paceline.finished()}", flush=True)
 
 
 def shared(samples: int, epochs: int = 1) -> str:
-    return SHARED.replace("SAMPLES", str(samples)).replace("EPOCHS", str(epochs))
+    return edited(SHARED, {"SAMPLES": str(samples), "EPOCHS": str(epochs)})

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.runs import Outcome, command, environment, eventually
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import SCRIPT
 from tests.support.trainer.restarts import ended, process_of, started, steps_of
 
-SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.1)")
+SLOW = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.1)"})
 SAVED = re.compile(r"saved: step (\d+); to resume: paceline run \S+ --resume (\S+)")
 
 

@@ -3,11 +3,12 @@
 from typing import Any
 
 from tests.support.runs import manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import SCRIPT
 from tests.support.trainer.restarts import KEPT
 
 STEPS = 21  # of each of the three workers
-SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+SLOW = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.02)"})
 
 
 def asked(mode: str, workers: int, every: int, **spec: Any) -> dict[str, Any]:
@@ -63,24 +64,31 @@ SCRIPTS = {  # script, whether the worker is replaced alone
         BASE
         + ADAM
         + DISTRIBUTE
-        + LOOP.replace("optimizer.zero_grad()", "optimizer.zero_grad() if step % 2 else None")
-        .replace(
-            "loss.backward()",
-            "\n        with paceline.no_sync() if step % 2 else __import__('contextlib').nullcontext(): loss.backward()",
-        )
-        .replace("optimizer.step()", "optimizer.step() if step % 2 == 0 else None"),
+        + edited(
+            LOOP,
+            {
+                "optimizer.zero_grad()": "optimizer.zero_grad() if step % 2 else None",
+                "loss.backward()": "\n        with paceline.no_sync() if step % 2 else __import__('contextlib').nullcontext(): loss.backward()",
+                "optimizer.step()": "optimizer.step() if step % 2 == 0 else None",
+            },
+        ),
         True,
     ),
     "an optimizer that calls a closure": (
         BASE
         + ADAM
         + DISTRIBUTE
-        + LOOP.replace("        loss.backward()\n", "")
-        .replace("optimizer.zero_grad()", "pass")
-        .replace("loss = nn", "closure = lambda: (optimizer.zero_grad(), nn")
-        .replace("model(x), y)", "model(x), y).backward())")
-        .replace("optimizer.step()", "optimizer.step(closure)")
-        .replace("paceline.report(loss=loss.item())", "pass"),
+        + edited(
+            LOOP,
+            {
+                "        loss.backward()\n": "",
+                "optimizer.zero_grad()": "pass",
+                "loss = nn": "closure = lambda: (optimizer.zero_grad(), nn",
+                "model(x), y)": "model(x), y).backward())",
+                "optimizer.step()": "optimizer.step(closure)",
+                "paceline.report(loss=loss.item())": "pass",
+            },
+        ),
         True,
     ),
     "two models by turns": (
@@ -96,8 +104,8 @@ SCRIPTS = {  # script, whether the worker is replaced alone
         BASE
         + ADAM
         + DISTRIBUTE
-        + LOOP.replace(
-            "loss.backward()", "(loss * (float('nan') if step == 4 and paceline.rank() == 0 else 1)).backward()"
+        + edited(
+            LOOP, {"loss.backward()": "(loss * (float('nan') if step == 4 and paceline.rank() == 0 else 1)).backward()"}
         ),
         True,
     ),
@@ -116,8 +124,8 @@ SCRIPTS = {  # script, whether the worker is replaced alone
         + ADAM
         + DISTRIBUTE
         + "second = paceline.shard(torch.utils.data.DataLoader(torch.randn(96, 6), batch_size=8, shuffle=True))\n"
-        + LOOP.replace("for x, y in loader:", "for (x, y), z in zip(loader, second):").replace(
-            "model(x), y", "model(x + z), y"
+        + edited(
+            LOOP, {"for x, y in loader:": "for (x, y), z in zip(loader, second):", "model(x), y": "model(x + z), y"}
         ),
         True,
     ),
@@ -144,9 +152,14 @@ steps = Steps()
 """
         + DISTRIBUTE
         + "paceline.state(steps=steps)\n"
-        + LOOP.replace("for epoch in range(3):", "while steps.made < 12:")
-        .replace("for x, y in loader:", "for x, y in [data[torch.randint(96, (8,)) + 0]]:")
-        .replace("step += 1", "steps.made += 1; step = steps.made"),
+        + edited(
+            LOOP,
+            {
+                "for epoch in range(3):": "while steps.made < 12:",
+                "for x, y in loader:": "for x, y in [data[torch.randint(96, (8,)) + 0]]:",
+                "step += 1": "steps.made += 1; step = steps.made",
+            },
+        ),
         False,
     ),
 }

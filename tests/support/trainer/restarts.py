@@ -17,6 +17,7 @@ from tests.support.runs import (
     manifest,
     write,
 )
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT
 
 KEPT = """
@@ -96,9 +97,8 @@ def killed_when(runner: subprocess.Popen[str], name: str, when: Callable[[], boo
 def held_after(step: int, script: str) -> str:
     """Return a variant of SCRIPT that waits after `step` for `release`, so that a kill cannot land any later."""
     count = "        step += 1\n"
-    assert count in script
     wait = f'        while step == {step} and not os.path.exists(os.environ["SEEN"] + "-released"): time.sleep(0.01)\n'
-    return script.replace(count, count + wait)
+    return edited(script, {count: count + wait})
 
 
 def release(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from paceline.launch.local.watchdog import members
 from tests.support.runs import command, environment, manifest, write
+from tests.support.script_edits import edited
 
 SCRIPT = """
 import time, torch, paceline
@@ -27,7 +28,7 @@ for step in range(STEPS):
 
 
 def script(steps: int, pause: float) -> str:
-    return SCRIPT.replace("STEPS", str(steps)).replace("PAUSE", str(pause))
+    return edited(SCRIPT, {"STEPS": str(steps), "PAUSE": str(pause)})
 
 
 class Running:

@@ -14,6 +14,7 @@ from paceline.diagnosis.reports import steps_csv
 from paceline.diagnosis.reports.sources import run_folders
 from tests.observability import browser
 from tests.support.run_builders import VERDICT, a_result, a_row, a_run, a_status, a_worker, straggling, write_steps
+from tests.support.script_edits import edited
 from tests.support.trainer.report import Reader, a_run_without_steps
 
 pytestmark = pytest.mark.slow
@@ -67,7 +68,7 @@ def a_large_run(folder: Path) -> run_folders.Run:
     """Forty workers, 30,000 steps in all; worker-33 makes the others wait."""
     run_status = a_status([a_worker(w) for w in range(40)], overall_verdict=VERDICT | {"worker": 33})
     run = a_run(folder, result=a_result(run_status), status=run_status)
-    manifest = (folder / "manifest.yaml").read_text().replace("replicas: 4", "replicas: 40")
+    manifest = edited((folder / "manifest.yaml").read_text(), {"replicas: 4": "replicas: 40"})
     (folder / "manifest.yaml").write_text(manifest)
     rng = random.Random(7)
     rows = [a_row(w, s, 0.001 if w == 33 else rng.uniform(0.025, 0.03)) for s in range(1, 751) for w in range(40)]

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import a_checkpoint
 
 FIRST = "--workers 1 --strategy Synchronous --checkpoint-every 120s -- --rate 3"
@@ -29,9 +30,9 @@ def start(tmp_path, monkeypatch):
         ("train.py --resume first", FIRST),
         ("train.py --resume first/checkpoints", FIRST),
         ("train.py --resume first/checkpoints/step-000000004", FIRST),
-        ("train.py --resume first --workers 2", FIRST.replace("workers 1", "workers 2")),
-        ("train.py --resume first --checkpoint-every 0", FIRST.replace("120s", "0")),
-        ("train.py --resume first -- --rate 4", FIRST.replace("rate 3", "rate 4")),
+        ("train.py --resume first --workers 2", edited(FIRST, {"workers 1": "workers 2"})),
+        ("train.py --resume first --checkpoint-every 0", edited(FIRST, {"120s": "0"})),
+        ("train.py --resume first -- --rate 4", edited(FIRST, {"rate 3": "rate 4"})),
         ("train.py --resume first --", FIRST.removesuffix(" -- --rate 3")),
         ("other.py --resume first", FIRST.removesuffix(" -- --rate 3")),
         ("first/manifest.yaml --resume first", "--checkpoint-every 120s"),

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.script_edits import edited
+
 pytestmark = pytest.mark.slow
 
 MANUAL = Path(__file__).parents[3] / "docs/frameworks.md"
@@ -120,7 +122,7 @@ def test_resized_run_completes_its_budget(train, tmp_path, name):
 # The script, the steps and other options of the short run, and the options of the longer one.
 LONGER = {
     "trainer-best": (TRAINER, 15, f"{CONSTANT}, {FIRST_IS_BEST}", f"{CONSTANT}, num_train_epochs=2"),
-    "trainer-stream": (TRAINER.replace("=rows,", "=Stream(),"), 5, CONSTANT, f"{CONSTANT}, max_steps=9"),
+    "trainer-stream": (edited(TRAINER, {"=rows,": "=Stream(),"}), 5, CONSTANT, f"{CONSTANT}, max_steps=9"),
     "lightning-within-epoch": (LIGHTNING, 15, "", "max_epochs=2"),
     "lightning-more-steps": (LIGHTNING, 5, "", "max_steps=30"),
     "lightning-after-epoch": (LIGHTNING, 12, "", "max_steps=30"),
@@ -145,6 +147,6 @@ def test_accelerate_resumes_on_more_workers(train, step):
 @pytest.mark.sweep
 def test_manual_changes_the_learning_rate_of_trainer(train):
     recipe = re.search(r"class NewRate[^`]+", MANUAL.read_text())[0]
-    script = TRAINER.replace("trainer.train()", f"{recipe}trainer.add_callback(NewRate())\ntrainer.train()")
+    script = edited(TRAINER, {"trainer.train()": f"{recipe}trainer.add_callback(NewRate())\ntrainer.train()"})
     train(TRAINER, f"{CONSTANT}, learning_rate=0.1", saves=18)
     assert train(script, f"{CONSTANT}, learning_rate=0.02", resumes=True)["rate"] == 0.02

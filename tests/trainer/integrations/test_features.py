@@ -6,6 +6,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.support.script_edits import edited
+
 pytestmark = [pytest.mark.slow, pytest.mark.sweep]
 
 START = """
@@ -110,7 +112,7 @@ def test_disturbed_run_ends_with_the_same_weights(run, monkeypatch, tmp_path, na
 def test_lightning_unscales_before_clipping_on_servers(run):
     plugin = "lightning.pytorch.plugins.MixedPrecision('16-mixed', 'cpu', torch.amp.GradScaler('cpu', init_scale=64))"
     script = START + LIGHTNING % (f"plugins={plugin}, gradient_clip_val=0.1, gradient_clip_algorithm='value'", "Module")
-    script = script.replace("Adam(self.parameters(), lr=0.01)", "SGD(self.parameters(), lr=0.1)")
+    script = edited(script, {"Adam(self.parameters(), lr=0.01)": "SGD(self.parameters(), lr=0.1)"})
     on_servers, in_ring = (weights(run(script, strategy=mode, workers=1)) for mode in ("Synchronous", "AllReduce"))
     torch.testing.assert_close(on_servers, in_ring, rtol=0, atol=1e-3)
 

@@ -8,6 +8,7 @@ import json
 import pytest
 
 from tests.support.runs import manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.accelerate_on_cpus import ALLOW_CPUS
 from tests.support.trainer.sharded import HOOKS, KILL
 
@@ -51,7 +52,7 @@ for _ in paceline.epochs(loader, 3):
 HSDP = "parallelism_config=accelerate.ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)"
 SCRIPTS = {
     "trainer": (TRAINER, 2),
-    "accelerate-hsdp": (ACCELERATE.replace("parallelism_config=None", HSDP), 4),
+    "accelerate-hsdp": (edited(ACCELERATE, {"parallelism_config=None": HSDP}), 4),
 }
 
 
@@ -82,5 +83,5 @@ def test_killed_framework_resumes_its_sharded_model_exactly(run, reference, name
     ],
 )
 def test_unsupported_sharding_is_refused(run, strategy, old, new, advice):
-    outcome = run(ALLOW_CPUS + ACCELERATE.replace(old, new), strategy=strategy)
+    outcome = run(ALLOW_CPUS + edited(ACCELERATE, {old: new}), strategy=strategy)
     assert advice in outcome.result["error"]["message"], outcome.output

@@ -5,6 +5,8 @@ import shutil
 
 import pytest
 
+from tests.support.script_edits import edited
+
 pytestmark = pytest.mark.slow
 
 START = """
@@ -163,7 +165,7 @@ def test_unsavable_callback_state_warns(run):
 
 @pytest.mark.sweep
 def test_epoch_loss_survives_a_lost_worker(run, monkeypatch):
-    script = START + lightning().replace('"inputs", x.mean()', '"inputs", loss')
+    script = START + edited(lightning(), {'"inputs", x.mean()': '"inputs", loss'})
     spec = {"strategy": "AllReduce", "checkpoint": {"everySteps": 9}}
     expected = results(run(script, **spec))
     monkeypatch.setenv("KILL", "16")

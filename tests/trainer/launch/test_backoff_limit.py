@@ -10,6 +10,7 @@ from paceline.launch.local.preflight import Request
 from paceline.launch.local.restarts import RunHistory
 from paceline_core.spec import DistributedTraining
 from tests.support.runs import Run, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.restarts import KEPT
 
 KILLED = {"replica": "worker-1", "kind": "", "message": "was killed", "victim": False, "restart": True}
@@ -73,7 +74,7 @@ def test_secondary_failure_counts_only_for_a_replacement(history: RunHistory) ->
 
 @pytest.mark.slow
 def test_accumulating_script_survives_a_kill_with_limit_1(run: Run, tmp_path: Path) -> None:
-    script = ACCUMULATES.replace("MARK", str(tmp_path / "killed"))
+    script = edited(ACCUMULATES, {"MARK": str(tmp_path / "killed")})
     outcome = run(script, strategy="AllReduce", checkpoint={"everySteps": 1}, runPolicy={"backoffLimit": 1})
     assert outcome.code == 0, outcome.output
     assert not outcome.result["restarts"][-1]["alone"]

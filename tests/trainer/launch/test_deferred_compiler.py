@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import paceline
+from tests.support.script_edits import edited
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,7 @@ def test_torch_functions_are_marked_after_deferred_import() -> None:
     """Otherwise a compiled script would trace into functions that torch excludes."""
     shows = "\ntorch._dynamo.config\nprint(type(torch._dynamo), optimizer.add_param_group.__wrapped__.__dict__.keys())"
     marks = []
-    for begins in (BEGINS, BEGINS.replace("paceline_deferred_compiler.defer()", "").replace("\nassert", "\n# ")):
+    for begins in (BEGINS, edited(BEGINS, {"paceline_deferred_compiler.defer()": "", "\nassert": "\n# "})):
         ended = subprocess.run(
             [sys.executable, "-c", begins + shows],
             env={"PYTHONPATH": str(STARTUP)},

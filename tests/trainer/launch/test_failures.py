@@ -86,13 +86,23 @@ def test_exceeded_deadline_fails_the_run(run: Run) -> None:
     assert "spec.runPolicy.activeDeadlineSeconds, 4 s" in outcome.output
 
 
+# Worker 1 stops for good, and worker 2 comes later than worker 0, but in time.
+SILENT_AND_LATE = """
+import os, threading, time
+def take_turns():
+    if paceline.rank() == 0: open("first", "w").close()
+    if paceline.rank() == 1: threading.Event().wait()
+    while not os.path.exists("first"): time.sleep(0.01)
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "what"), [("Synchronous", "which sent nothing"), ("AllReduce", "which did not finish step 4")]
 )
 @pytest.mark.sweep_except("AllReduce-which did not finish step 4")
 def test_timeout_names_the_silent_worker(run: Run, strategy: str, what: str) -> None:
-    script = with_line("STEP", "import time; time.sleep([0, 60, 1][paceline.rank()] if step == 3 else 0)")
+    script = SILENT_AND_LATE + with_line("STEP", "if step == 3: take_turns()")
     outcome = run(script, strategy=strategy, workers=3, gradients={"timeoutSeconds": 4})
     assert outcome.code == 1
     assert f"PeerLost: waited 4 s (spec.gradients.timeoutSeconds) for worker-1, {what}" in outcome.output
@@ -103,9 +113,9 @@ def test_timeout_names_the_silent_worker(run: Run, strategy: str, what: str) -> 
 
 
 LATE = """
-import os, time, torch, paceline
+import os, threading, torch, paceline
 model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
-time.sleep(60 * int(os.environ["PACELINE_ORDINAL"]))
+if os.environ["PACELINE_ORDINAL"] == "1": threading.Event().wait()
 paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
 """
 
@@ -129,9 +139,17 @@ def test_all_reduce_worker_that_leaves_early_is_named(run: Run) -> None:
     assert "PeerLost: worker-1 left before step 4" in outcome.result["error"]["message"]
 
 
+# Worker 1 comes only when worker 0 has been ready for longer than the gradients' timeout.
+OUTLASTS_GRADIENT_TIMEOUT = """
+import os, time
+if paceline.rank() == 0: open("ready", "w").close()
+while paceline.rank() and not (os.path.exists("ready") and time.time() > os.path.getmtime("ready") + 5): time.sleep(0.05)
+"""
+
+
 @pytest.mark.slow
 def test_all_reduce_workers_may_start_at_different_times(run: Run) -> None:
-    script = with_line("SETUP", "import time; time.sleep(5 * paceline.rank())")
+    script = with_line("SETUP", OUTLASTS_GRADIENT_TIMEOUT)
     outcome = run(script, strategy="AllReduce", gradients={"timeoutSeconds": 3})
     assert outcome.code == 0, outcome.output
 

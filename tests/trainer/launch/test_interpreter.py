@@ -9,6 +9,7 @@ import pytest
 
 from paceline.launch import startup
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 PRINT_HASH = "print(hash('label'))"
 LEAVES_A_FILE_OPEN = """
@@ -34,7 +35,7 @@ def test_workers_flush_open_files_and_share_a_hash_seed(
 ) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setenv("PACELINE_FORK", "anything")  # Earlier releases read it.
-    outcome = run(LEAVES_A_FILE_OPEN.replace("FOLDER", str(tmp_path)), strategy="AllReduce")
+    outcome = run(edited(LEAVES_A_FILE_OPEN, {"FOLDER": str(tmp_path)}), strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     expected = printed_hash(PYTHONHASHSEED=startup.HASH_SEED)
     assert [(tmp_path / f"hash-{rank}").read_text() for rank in range(2)] == [expected, expected]

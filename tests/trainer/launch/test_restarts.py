@@ -27,6 +27,7 @@ from tests.support.runs import (
     eventually,
     manifest,
 )
+from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, a_checkpoint
 from tests.support.trainer.restarts import PLATEAU, ended, held_after, killed_when, release, saving, started, steps_of
@@ -41,7 +42,7 @@ def test_killing_a_server_gives_the_same_weights(tmp_path: Path, reference: Refe
     seed = chosen_seed()
     print(f"seed {seed}")
     rng = random.Random(seed)
-    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+    slow = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.02)"})
     strategy = "Synchronous"
     undisturbed = reference(saving(strategy), SCRIPT)
     for number in range(SAMPLE):
@@ -79,11 +80,12 @@ def test_run_restarts_from_checkpoint_up_to_backoff_limit(
 ) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
     counted = "        step += 1\n"
-    dies = DIES_WHEN_SAVED + SCRIPT.replace(
-        "loader = ", f"{PLATEAU}\nloader = "
-    ).replace(  # else one might be replaced alone
-        counted,
-        f"{counted}        time.sleep(0.1)\n        if epoch == 1 and step in (3, 13): dies()\n",
+    dies = DIES_WHEN_SAVED + edited(
+        SCRIPT,
+        {
+            "loader = ": f"{PLATEAU}\nloader = ",
+            counted: f"{counted}        time.sleep(0.1)\n        if epoch == 1 and step in (3, 13): dies()\n",
+        },
     )
     outcome = run(dies, workers=2, strategy="AllReduce", checkpoint={"everySteps": 10}, runPolicy={"backoffLimit": 2})
     assert outcome.code == 1
@@ -99,7 +101,9 @@ def test_run_restarts_from_checkpoint_up_to_backoff_limit(
 def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
     outcome = run(
-        SCRIPT.replace("        step += 1\n", "        step += 1\n        if step == 9: raise RuntimeError('mine')\n"),
+        edited(
+            SCRIPT, {"        step += 1\n": "        step += 1\n        if step == 9: raise RuntimeError('mine')\n"}
+        ),
         workers=2,
         servers=1,
         checkpoint=CHECKPOINT,
@@ -112,7 +116,7 @@ def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pyte
 @pytest.mark.slow
 def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
     document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
-    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+    slow = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.02)"})
     runner = started(tmp_path, document, held_after(10, slow))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
     release(tmp_path)
@@ -130,7 +134,7 @@ def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
 def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim: int) -> None:
     """The replacement takes each step once and repeats no finished epoch."""
     document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
-    slow = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.1)")
+    slow = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.1)"})
     runner = started(tmp_path, document, slow)
     for kills in (1, 2):
         steps_before = steps_of(tmp_path, victim)
@@ -192,7 +196,7 @@ def test_restore_picks_the_newest_undamaged_checkpoint(tmp_path: Path) -> None:
     assert restored is not None
     assert (restored.manifest.step, restored.passed_over) == (8, [])
     written = path / "checkpoint.json"
-    written.write_text(written.read_text().replace("1.5", "2.5"))
+    written.write_text(edited(written.read_text(), {"1.5": "2.5"}))
     restored = Restored.of(launch)
     assert restored is not None
     assert restored.manifest.step == 4
@@ -211,15 +215,15 @@ def test_script_ending_before_the_resume_position_fails(tmp_path: Path, strategy
     for folder in (first, second):
         folder.mkdir()
     assert ended(started(first, saving(strategy)), first).code == 0
-    stops = SCRIPT.replace("range(3)", "range(1)")
+    stops = edited(SCRIPT, {"range(3)": "range(1)"})
     outcome = ended(started(second, saving(strategy), stops, ["--resume", str(first / "run")]), second)
     assert (outcome.code, outcome.result["result"]) == (1, "Failed"), outcome.output
     assert "the script ended before it reached the checkpoint's data position" in outcome.result["error"]["message"]
     assert outcome.result["restarts"] == [], "it would end so again"
 
 
-NEEDS_A_BATCH = SCRIPT.replace(
-    "    each_epoch.step()\n", "    each_epoch.step(); print('last loss', loss.item(), flush=True)\n"
+NEEDS_A_BATCH = edited(
+    SCRIPT, {"    each_epoch.step()\n": "    each_epoch.step(); print('last loss', loss.item(), flush=True)\n"}
 )
 
 
@@ -232,7 +236,7 @@ def test_script_using_the_last_loss_after_its_loop_resumes(tmp_path: Path, strat
     expected = ended(started(tmp_path, saving(strategy), NEEDS_A_BATCH), tmp_path)
     folder = tmp_path / "killed"
     folder.mkdir()
-    slow = NEEDS_A_BATCH.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.05)")
+    slow = edited(NEEDS_A_BATCH, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.05)"})
     runner = started(folder, saving(strategy), slow)
     restart_triggers = ("worker-0", "worker-1") if strategy == "AllReduce" else ("ps-0",)
     for lost in restart_triggers if victim == "all" else (victim,):

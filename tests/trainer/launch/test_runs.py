@@ -28,7 +28,7 @@ def test_straggler_is_named(run: Run, strategy: str) -> None:
     assert "worker-2 made the others wait" in outcome.output
     assert outcome.result["verdict"]["worker"] == 2
     assert outcome.result["verdict"]["lag_share"] > 0.8
-    assert 0.02 < outcome.result["verdict"]["lag_seconds"] < 0.045
+    assert outcome.result["verdict"]["cause"] == "compute"
     assert [w["verdicts"] for w in outcome.result["workers"]] == [[], [], ["makes the others wait"], []]
 
 

@@ -14,12 +14,13 @@ import pytest
 from paceline.launch.stopped_processes import StoppedProcesses
 from paceline_core.lifecycle.timeouts import Timeouts
 from tests.support.runs import Outcome, Reference, eventually, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT
 from tests.support.trainer.restarts import ended, process_of, saving, started, steps_of
 
 STOPPED_SECONDS = Timeouts.stopped
 SOON = Timeouts(stopped=1.0).to_environment()
-SLOW = SCRIPT.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.05)")
+SLOW = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.05)"})
 
 
 @contextmanager

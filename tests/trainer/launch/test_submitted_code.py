@@ -10,6 +10,7 @@ from paceline.base.terminal.script_warnings import PREFIX
 from paceline.client import code_upload
 from paceline.client.code_files import CodeFiles
 from paceline.launch import private_sources, submitted_code
+from tests.support.script_edits import edited
 from tests.support.wheels import write_requirements, write_wheel
 
 
@@ -105,7 +106,7 @@ PINNED = f"[tool.uv.sources]\nour_lib = {{index = 'own'}}\n[[tool.uv.index]]\n{I
         (PINNED, "", ["our-lib"]),
         (PINNED, "https://mirror.example/simple", ["our-lib"]),
         (PINNED, "https://me:token@pypi.example/simple", []),
-        (PINNED.replace("pypi.example", "download.pytorch.org"), "", []),
+        (edited(PINNED, {"pypi.example": "download.pytorch.org"}), "", []),
         (f"[[tool.uv.index]]\n{INDEX}", "", ["our-lib", "tiny"]),
         ("[tool.uv.pip]\nindex-url = 'https://own.example/simple'", "", ["our-lib", "tiny"]),
         (f"[[tool.pdm.source]]\n{INDEX}", "", ["our-lib", "tiny"]),

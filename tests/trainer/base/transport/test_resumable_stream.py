@@ -126,9 +126,9 @@ def two_shards(relayed: bool = False, **more: object) -> tuple[list[Served], lis
 def test_permanently_lost_shard_is_reported() -> None:
     servers, relays = two_shards(relayed=True, timeouts=Timeouts(retry=0.3, refusal=0.0))
     eventually(lambda: hasattr(servers[1].service.leader, "_arrivals"))  # Until then, the startup timeout applies.
+    eventually(lambda: all(f._open.total() == 2 for f in servers[0].service.followers._followers.values()))
     relays[0].close()
-    for server in servers:
-        server.thread.join(15)
+    eventually(lambda: not any(server.thread.is_alive() for server in servers))
     assert len(relays[0].relayed) == 2  # A third connection could carry one server's error to the other.
     assert str(servers[0].error) == "ps-1 was lost: its connection broke and it did not come back in 0.3 s"
     assert str(servers[1].error).startswith("ps-0 was lost: cannot reach ps-0")

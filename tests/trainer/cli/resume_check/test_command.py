@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import environment, manifest, write
+from tests.support.script_edits import edited
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -96,7 +97,7 @@ def test_exact_script_passes_and_keeps_its_checkpoints(tmp_path):
 )
 @pytest.mark.sweep_except("counter")
 def test_unregistered_state_is_found_with_a_fix(tmp_path, forgotten, difference, cure):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("FORGOTTEN", forgotten))
+    (tmp_path / "train.py").write_text(edited(SCRIPT, {"FORGOTTEN": forgotten}))
     done = check(tmp_path, "train.py", "--steps", 16)
     assert done.returncode == 1, done.stdout + done.stderr
     assert done.stdout.count(difference) == 3, done.stdout
@@ -115,7 +116,7 @@ def test_unregistered_state_is_found_with_a_fix(tmp_path, forgotten, difference,
 )
 @pytest.mark.sweep
 def test_results_besides_the_weights_are_checked(tmp_path, right, wrong, expected):
-    (tmp_path / "train.py").write_text(SHORT_SCRIPT.replace(right, wrong))
+    (tmp_path / "train.py").write_text(edited(SHORT_SCRIPT, {right: wrong}))
     done = check(tmp_path, "train.py")
     assert done.returncode == (right != wrong), done.stdout + done.stderr
     assert expected in done.stdout
@@ -123,7 +124,7 @@ def test_results_besides_the_weights_are_checked(tmp_path, right, wrong, expecte
 
 
 def test_unseeded_script_is_reported_as_nondeterministic(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("torch.manual_seed(0)", "torch.seed()"))
+    (tmp_path / "train.py").write_text(edited(SCRIPT, {"torch.manual_seed(0)": "torch.seed()"}))
     done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "The script is not deterministic" in done.stdout

@@ -12,6 +12,7 @@ from paceline.diagnosis.probe.injected_delay import InjectedDelay
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.probe.phase_hooks import Observer
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 WARNING = "all workers have trained on the same batches"
 
@@ -90,7 +91,7 @@ DDP = "torch.distributed.init_process_group('gloo'); model = torch.nn.parallel.D
 @pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous", "LocalSteps", "AllReduce", "DDP"])
 @pytest.mark.sweep_except("DDP")
 def test_run_warns_once_about_identical_batches(run: Run, mode: str) -> None:
-    script = SCRIPT.replace("JOIN", DDP if mode == "DDP" else DISTRIBUTE)
+    script = edited(SCRIPT, {"JOIN": DDP if mode == "DDP" else DISTRIBUTE})
     outcome = run(script, strategy="AllReduce" if mode == "DDP" else mode)
     assert outcome.code == 0, outcome.output
     log, _, summary = outcome.output.partition("Succeeded in")

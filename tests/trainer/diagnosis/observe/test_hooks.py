@@ -7,6 +7,7 @@ import pytest
 
 from paceline.base._torch.fail_safe import fail_safe
 from tests.support.observed_jobs import observe, result, script
+from tests.support.script_edits import edited
 
 # One fork trains for each hook, whose code then has another signature. The first fork breaks none.
 EACH_HOOK_RAISES = """
@@ -155,7 +156,7 @@ for rank in range(3):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [False, pytest.param(True, marks=pytest.mark.sweep)])
 def test_slow_loader_of_a_gan_with_two_ddp_models_is_named(tmp_path, is_reentrant):
-    observe(tmp_path, *script(tmp_path, GAN.replace("REENTRANT", str(is_reentrant))))
+    observe(tmp_path, *script(tmp_path, edited(GAN, {"REENTRANT": str(is_reentrant)})))
     outcome = result(tmp_path)
     assert (outcome["version"], outcome["findings"][0]["cause"], outcome["findings"][0]["workers"]) == (30, "data", [2])
 
@@ -199,7 +200,7 @@ for strict in (False, True):
 
 @pytest.mark.slow
 def test_observing_changes_no_compiled_graph(tmp_path):
-    words = script(tmp_path, COMPILED.replace("join()", "join(name=os.getpid())"))
+    words = script(tmp_path, edited(COMPILED, {"join()": "join(name=os.getpid())"}))
     output, errors = observe(tmp_path, *words)
     assert output == subprocess.check_output(words, cwd=tmp_path, text=True)
     assert "stopped measuring" not in errors

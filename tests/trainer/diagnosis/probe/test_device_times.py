@@ -6,6 +6,8 @@ import statistics
 
 import pytest
 
+from tests.support.script_edits import edited
+
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("on_device")]
 
 # Seconds on the virtual clock, so large that the real time between two operators does not matter.
@@ -73,8 +75,8 @@ DISTRIBUTE = """
 model, optimizer = paceline.distribute(module, OPTIMIZER)
 loader, no_sync = paceline.shard(loader), paceline.no_sync
 """
-RING = DISTRIBUTE.replace("OPTIMIZER", "Optimizer(module.parameters(), {})")
-SERVERS = DISTRIBUTE.replace("OPTIMIZER", "torch.optim.SGD(module.parameters(), lr=0.0)")
+RING = edited(DISTRIBUTE, {"OPTIMIZER": "Optimizer(module.parameters(), {})"})
+SERVERS = edited(DISTRIBUTE, {"OPTIMIZER": "torch.optim.SGD(module.parameters(), lr=0.0)"})
 DDP = """
 torch.distributed.init_process_group("simccl")
 model = nn.parallel.DistributedDataParallel(module)
@@ -83,7 +85,7 @@ optimizer, no_sync = Optimizer(module.parameters(), {}), model.no_sync
 
 
 def script(setup, kinds):
-    return SCRIPT.replace("SETUP", setup).replace("KINDS", repr(kinds))
+    return edited(SCRIPT, {"SETUP": setup, "KINDS": repr(kinds)})
 
 
 def medians(outcome, worker, index):

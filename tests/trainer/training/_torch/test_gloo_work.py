@@ -12,26 +12,40 @@ from paceline.training._torch.gloo_work import RingWork
 
 pytestmark = pytest.mark.slow
 
-WAITS = """
+# A wait checks the connections after each slice, so the other rank can tell from the checks how long it has waited.
+COUNTED_SLICES = """
 import sys, time, torch, torch.distributed as dist
 from datetime import timedelta
+rank, file, is_closed = int(sys.argv[1]), sys.argv[2], False
+shared = dist.FileStore(f"{file}-shared", 2)
+def has_ended():
+    shared.add(f"slices of {rank}", 1)
+    return is_closed
+def let_the_other_wait(slices):
+    awaited = shared.add(f"slices of {1 - rank}", 0) + slices
+    while shared.add(f"slices of {1 - rank}", 0) < awaited: time.sleep(0.02)
+"""
+WAITS = (
+    COUNTED_SLICES
+    + """
 from paceline.training._torch.gloo_work import RingWork
-rank, file, ends = int(sys.argv[1]), sys.argv[2], time.monotonic() + 1
 dist.init_process_group("gloo", f"file://{file}", rank=rank, world_size=2, timeout=timedelta(seconds=40))
 group = dist.distributed_c10d._get_default_group()
 total = torch.ones(3)
 if rank == 0:
-    RingWork(group.allreduce([total]), group, lambda: False).wait()
+    RingWork(group.allreduce([total]), group, has_ended).wait()
     print(total.tolist())
+    is_closed = True
     try:
-        RingWork(group.allreduce([total]), group, lambda: time.monotonic() > ends).wait()
+        RingWork(group.allreduce([total]), group, has_ended).wait()
     except RuntimeError as error:
         print(error)
 else:
-    time.sleep(1)  # longer than a slice of the other's wait
+    let_the_other_wait(slices=2)
     group.allreduce([total]).wait()
     sys.stdin.read()  # and makes no second step
 """
+)
 
 
 def of_two(script: str, *arguments: str) -> list[str]:
@@ -58,28 +72,26 @@ def test_wait_ends_only_when_the_connection_closes(tmp_path: object) -> None:
     ]
 
 
-GIVES = """
-import sys, time, torch, torch.distributed as dist
-from datetime import timedelta
+GIVES = (
+    COUNTED_SLICES
+    + """
 from paceline.base._torch.process_groups import first_timeout, set_timeout
 from paceline.training.backends.all_reduce.process_group import RingGroup
-rank, file, late = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-here = dist.FileStore(f"{file}-here", 2)  # one may take longer to import torch than a group has to connect
-here.set(str(rank), "")
-here.wait([str(1 - rank)])
-dist.init_process_group("gloo", f"file://{file}", rank=rank, world_size=2, timeout=first_timeout(timedelta(seconds=1), timedelta(seconds=40)))
+late = int(sys.argv[3])
+shared.set(str(rank), "")  # One may take longer to import torch than a group has to connect.
+shared.wait([str(1 - rank)])
+dist.init_process_group("gloo", f"file://{file}", rank=rank, world_size=2, timeout=first_timeout(timedelta(seconds=2), timedelta(seconds=40)))
 set_timeout(timedelta(seconds=40))  # as when a ring is rebuilt
-has_ended = lambda: ends is not None and time.monotonic() > ends
-group, ends = RingGroup(dist.distributed_c10d._get_default_group(), None, timedelta(seconds=40), has_ended), None
+group = RingGroup(dist.distributed_c10d._get_default_group(), None, timedelta(seconds=40), has_ended)
 total = torch.ones(3)
 if rank == late:
-    time.sleep(2)  # longer than a slice of the other's wait, and than the group had to connect
+    let_the_other_wait(slices=10)  # Longer than the group had to connect.
 group.allreduce([total]).wait()
 if rank == late:
-    time.sleep(2)
+    let_the_other_wait(slices=10)
 if rank == 0:
     print(len(group.receive(1)))
-    ends = time.monotonic() + 1
+    is_closed = True
     try:
         group.receive(1)
     except RuntimeError as error:
@@ -88,6 +100,7 @@ else:
     group.send(bytes(30_000_000), 0)
     sys.stdin.read()  # and sends nothing more
 """
+)
 
 
 @pytest.mark.parametrize("late", [0, 1])

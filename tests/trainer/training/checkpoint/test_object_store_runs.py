@@ -16,6 +16,7 @@ from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline.training.checkpoint.storage.lookup import place_of
 from tests.support.runs import Outcome, Reference, Run, damage
 from tests.support.s3 import S3Server
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import CHECKPOINT, SCRIPT, STEPS, seen, to_the_end
 from tests.support.trainer.object_store import proxy
 from tests.support.trainer.restarts import PLATEAU
@@ -24,10 +25,13 @@ from tests.support.trainer.saving import equal, train, weights
 
 pytestmark = pytest.mark.slow  # each is a few runs of a dozen seconds
 OUTAGE_SECONDS = float(os.environ.get("PACELINE_OUTAGE_SECONDS", "15"))
-DIES = (
-    SCRIPT.replace("time.sleep(60)", "os.kill(os.getpid(), 9)")
-    .replace("if stop == step and", 'if stop == step and not os.path.exists(os.environ["SEEN"] + "-stopped") and')
-    .replace("for epoch in range(3):", f"{PLATEAU}\nfor epoch in range(3):")
+DIES = edited(
+    SCRIPT,
+    {
+        "time.sleep(60)": "os.kill(os.getpid(), 9)",
+        "if stop == step and": 'if stop == step and not os.path.exists(os.environ["SEEN"] + "-stopped") and',
+        "for epoch in range(3):": f"{PLATEAU}\nfor epoch in range(3):",
+    },
 )  # so that no worker is replaced alone
 
 

@@ -26,6 +26,7 @@ from paceline.training.recovery.resume import Resume
 from paceline.training.recovery.script_state import ScriptState
 from paceline_core.errors import UsageError
 from tests.support.runs import Outcome, command, environment, manifest, write
+from tests.support.script_edits import edited
 from tests.support.trainer.restarts import ended, killed_when, started, steps_of
 from tests.support.trainer.sampling import Worker, no_counting_for_others  # noqa: F401 - a fixture
 
@@ -127,8 +128,8 @@ def test_resharding_uses_each_sample_once(tmp_path: Path, mode: str, before: int
 @pytest.mark.sweep
 def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> None:
     """The workers are in different epochs at each checkpoint."""
-    script = MAPPED.replace(
-        "        step += 1\n", "        step += 1; __import__('time').sleep(0.02 * paceline.rank())\n"
+    script = edited(
+        MAPPED, {"        step += 1\n": "        step += 1; __import__('time').sleep(0.02 * paceline.rank())\n"}
     )
     before, resume = [list[list[int]]()], None
     for number, workers in enumerate((3, 2, 4)):
@@ -154,7 +155,7 @@ def test_repeated_resharding_uses_each_sample_once(tmp_path: Path) -> None:
     resume, parts = None, []
     for number, workers in enumerate(numbers):
         last = 0 if number == len(numbers) - 1 else SAVED + 1
-        script = MAPPED.replace("batch_size=4", "batch_size=2")
+        script = edited(MAPPED, {"batch_size=4": "batch_size=2"})
         outcome_of(tmp_path / str(number), script, "Synchronous", workers, last, resume)
         resume = tmp_path / str(number) / "run"
         kept = None if last == 0 else SAVED
@@ -179,10 +180,13 @@ paceline.state(steps=steps)
 @pytest.mark.sweep_except("AllReduce")
 def test_resharding_with_kills_uses_each_sample_once(tmp_path: Path, mode: str) -> None:
     """One of two workers is killed; after a resume with three, a worker and then a server or another worker."""
-    script = (
-        MAPPED.replace("step = 0\n", COUNTED)
-        .replace("step += 1\n", "steps.made += 1; __import__('time').sleep(0.05)\n")
-        .replace("if step == last", "if steps.made == last")
+    script = edited(
+        MAPPED,
+        {
+            "step = 0\n": COUNTED,
+            "step += 1\n": "steps.made += 1; __import__('time').sleep(0.05)\n",
+            "if step == last": "if steps.made == last",
+        },
     )
     arguments, parts, saved = list[str](), [], 15  # After 15 steps, the remainder divides by three.
     for number, (workers, victims) in enumerate(((2, ["worker-1"]), (3, ["worker-2", "ps-0"]))):
@@ -315,9 +319,11 @@ def test_added_workers_copy_state_of_last_rank(tmp_path: Path, before: int, expe
 
 @pytest.mark.slow
 def test_added_workers_draw_different_random_numbers(tmp_path: Path) -> None:
-    script = MAPPED.replace(
-        "        step += 1\n",
-        "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n",
+    script = edited(
+        MAPPED,
+        {
+            "        step += 1\n": "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n"
+        },
     )
     outcome_of(tmp_path / "before", script, "Synchronous", 1, last=SAVED + 1)
     outcome_of(tmp_path / "after", script, "Synchronous", 2, last=0, resume=tmp_path / "before/run")

@@ -11,6 +11,7 @@ from paceline import cli
 from paceline.training.checkpoint.storage.location import step_of
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, Run
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import (
     CHECKPOINT,
     SAMPLE,
@@ -102,9 +103,11 @@ def test_all_reduce_resumes_exactly_after_any_kill(
     kill_and_resume(tmp_path, run, undisturbed["AllReduce"], "AllReduce")
 
 
-CLIPS = SCRIPT.replace(
-    "        each_step.step()\n",
-    "        each_step.step()\n        for p in model.parameters(): p.data.clamp_(-0.05, 0.05)\n",
+CLIPS = edited(
+    SCRIPT,
+    {
+        "        each_step.step()\n": "        each_step.step()\n        for p in model.parameters(): p.data.clamp_(-0.05, 0.05)\n"
+    },
 )
 
 
@@ -150,11 +153,11 @@ for step, x in enumerate(paceline.shard(data), START):
 )
 @pytest.mark.sweep_except("Synchronous-AllReduce")
 def test_target_network_updated_after_step_is_restored(run: Run, first: str, second: str) -> None:
-    whole = run(FOLLOWS.replace("START", "1"), strategy=first, checkpoint=CHECKPOINT)
+    whole = run(edited(FOLLOWS, {"START": "1"}), strategy=first, checkpoint=CHECKPOINT)
     assert whole.code == 0, whole.output
     path = middle(whole)
     steps_done = int(path.name[5:])
-    resumed = run(FOLLOWS.replace("START", str(steps_done + 1)), "--resume", str(path), strategy=second)
+    resumed = run(edited(FOLLOWS, {"START": str(steps_done + 1)}), "--resume", str(path), strategy=second)
     assert resumed.code == 0, resumed.output
     assert difference(weights(resumed), weights(whole)) < (1e-99 if first == second else 1e-6)
 
@@ -235,21 +238,21 @@ for phase in range(2):
 @pytest.mark.sweep
 def test_model_distributed_after_checkpoint_starts_fresh(run: Run, strategy: str) -> None:
     """Each model trains for 10 steps, and the run resumes from steps 5 and 10."""
-    slow = PHASES.replace("optimizer.step()", "optimizer.step(); __import__('time').sleep(0.1)")
-    whole = run(slow.replace("EARLY", "0"), strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
+    slow = edited(PHASES, {"optimizer.step()": "optimizer.step(); __import__('time').sleep(0.1)"})
+    whole = run(edited(slow, {"EARLY": "0"}), strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
     assert whole.code == 0, whole.output
     for step in (5, 10):
         path = whole.folder / f"checkpoints/step-{step:09d}"
-        resumed = run(PHASES.replace("EARLY", "0"), "--resume", str(path), strategy=strategy)
+        resumed = run(edited(PHASES, {"EARLY": "0"}), "--resume", str(path), strategy=strategy)
         assert resumed.code == 0, resumed.output
         for file in ("weights.safetensors", "weights-1.safetensors"):
             assert difference(weights(resumed, file), weights(whole, file)) == 0.0
-    refused = run(PHASES.replace("EARLY", "1"), "--resume", str(path), strategy=strategy)
+    refused = run(edited(PHASES, {"EARLY": "1"}), "--resume", str(path), strategy=strategy)
     assert refused.code == 1
     assert "has 1 optimizers, but the script distributes more" in refused.output
 
 
-OTHER_WAY = TWO.replace("for pair in pairs:", "for pair in reversed(pairs):")
+OTHER_WAY = edited(TWO, {"for pair in pairs:": "for pair in reversed(pairs):"})
 
 
 @pytest.mark.parametrize("script", [TWO, OTHER_WAY])
@@ -310,7 +313,7 @@ def test_training_survives_broken_checkpoint_folder(run: Run) -> None:
         "import os; folder = os.environ['PACELINE_OUTPUT'] + '/checkpoints'; paceline.all_gather(0)\n"
         "if paceline.rank() == 0: os.rename(folder, folder + '-gone'); open(folder, 'w').close()"
     )
-    outcome = run(LIMITED.replace("for step", f"{occupied}\nfor step"), **RING, checkpoint={"everySteps": 3})
+    outcome = run(edited(LIMITED, {"for step": f"{occupied}\nfor step"}), **RING, checkpoint={"everySteps": 3})
     assert outcome.code == 0, outcome.output
     assert "a checkpoint could not be saved, and the training continues" in outcome.output
     assert "Not a directory" in outcome.output
@@ -322,20 +325,24 @@ CHANGED = "optimizer.add_param_group({'params': [torch.nn.Parameter(torch.zeros(
 @pytest.mark.parametrize(
     ("script", "code", "words"),
     [
-        (DDP.replace("CHANGE", "pass"), 1, "must save and resume by itself"),
+        (edited(DDP, {"CHANGE": "pass"}), 1, "must save and resume by itself"),
         (
-            LIMITED.replace("for step", f"{CHANGED}\nfor step"),
+            edited(LIMITED, {"for step": f"{CHANGED}\nfor step"}),
             0,
             "has changed since paceline.distribute(): 3 parameters",
         ),
         (
-            LIMITED.replace("Adam(model.parameters())", "Adam([{'params': model.parameters(), 'why': print}])"),
+            edited(LIMITED, {"Adam(model.parameters())": "Adam([{'params': model.parameters(), 'why': print}])"}),
             1,
             "['why']",
         ),
         (
-            LIMITED.replace("torch.optim.Adam", "torch.optim.LBFGS").replace(
-                "optimizer.step()", "optimizer.step(lambda: model(torch.ones(8, 40)).square().mean())"
+            edited(
+                LIMITED,
+                {
+                    "torch.optim.Adam": "torch.optim.LBFGS",
+                    "optimizer.step()": "optimizer.step(lambda: model(torch.ones(8, 40)).square().mean())",
+                },
             ),
             0,
             "neither a tensor nor a number",

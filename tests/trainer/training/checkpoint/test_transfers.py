@@ -32,6 +32,7 @@ from paceline_core.errors import CheckpointSkipped
 from paceline_core.lifecycle.launch import NEWEST, Role
 from tests.support.inprocess import launch
 from tests.support.runs import damage, eventually
+from tests.support.script_edits import edited
 from tests.support.together import together
 from tests.support.trainer.object_store import proxy
 
@@ -322,7 +323,7 @@ model.base.data.add_(1)
 @pytest.mark.sweep_except("ring")
 def test_streamed_checkpoint_has_the_teacher_of_its_step_and_the_base_before_a_merge(run, tmp_path, kind):
     policy = {"everySteps": 1000 if "sigterm" in kind else 3, "to": str(tmp_path / "saved")}
-    outcome = run(MERGED_ADAPTER.replace("KIND", repr(kind)), strategy="AllReduce", checkpoint=policy)
+    outcome = run(edited(MERGED_ADAPTER, {"KIND": repr(kind)}), strategy="AllReduce", checkpoint=policy)
     assert (outcome.code, outcome.result["failed_saves"]) == (0, 0), outcome.output
     [folder] = [file.parent for file in (tmp_path / "saved").rglob("checkpoint.json")]
     assert lookup.problems(Folder(folder), manifest := Folder(folder).manifest()) == []

@@ -97,7 +97,7 @@ IN_CI = ("Synchronous", "Asynchronous", "LocalSteps", "AllReduce")
 @pytest.fixture(params=[pytest.param(mode, marks=[pytest.mark.sweep] * (mode not in IN_CI)) for mode in MODES])
 def common(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Common]:
     monkeypatch.setattr(http_pages.Server, "shutdown", shutdown_at_once)
-    cluster = Common(request.param, seconds=getattr(request.node.get_closest_marker("seconds"), "args", [20.0])[0])
+    cluster = Common(request.param, seconds=20.0)
     yield cluster
     cluster.close()
 
@@ -162,30 +162,44 @@ def test_mismatched_calls_fail_on_all_workers(common: Common) -> None:
     assert common.on_each(lambda e: mean(e.rank, e)) == [1.0] * WORKERS, "the next call is whole again"
 
 
-@pytest.mark.seconds(0.5)
-def test_gather_timeout_names_the_missing_worker(common: Common) -> None:
+def time_out_when(monkeypatch: pytest.MonkeyPatch, is_due: Callable[[], bool]) -> None:
+    """Let the server's waits for workers time out when the condition is true, instead of by the clock."""
+    wait_for = Membership.wait_for
+
+    def wait_until_due(self: Membership, condition: Callable[[], bool], seconds: float, peer: Any) -> bool:
+        while not wait_for(self, condition, 0.01, peer):
+            if is_due():
+                return False
+        return True
+
+    monkeypatch.setattr(Membership, "wait_for", wait_until_due)
+
+
+def test_gather_timeout_names_the_missing_worker(common: Common, monkeypatch: pytest.MonkeyPatch) -> None:
+    time_out_when(monkeypatch, lambda: common.server.gathering.waits_for() == {2})
     found = errors(common, lambda e: None if e.rank == 2 else all_gather(1, e))
     assert (
         found[:2]
-        == ["PeerLost: waited 0.5 s (spec.runPolicy.startTimeoutSeconds) for worker-2 to call paceline.all_gather()"]
-        * 2
+        == ["PeerLost: waited 20 s (spec.runPolicy.startTimeoutSeconds) for worker-2 to call paceline.all_gather()"] * 2
     )
 
 
-@pytest.mark.seconds(0.5)
 @pytest.mark.parametrize(
     "common", [name for name, mode in MODES.items() if not mode.knobs.waits_for_all], indirect=True
 )
-def test_gather_waits_for_a_progressing_worker(common: Common) -> None:
-    began = time.monotonic()
+def test_gather_waits_for_a_progressing_worker(common: Common, monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts = []
 
-    def makes_steps() -> bool:
+    def make_a_step_and_time_out() -> bool:
         common.server.statistics.stepped = time.monotonic()
-        return time.monotonic() > began + 1.5
+        timeouts.append(1)
+        return True
+
+    time_out_when(monkeypatch, make_a_step_and_time_out)
 
     def call(client: StoreClient) -> Any:
         if client.rank == 2:
-            eventually(makes_steps)
+            eventually(lambda: len(timeouts) > 2 * WORKERS)
         return mean(client.rank, client)
 
     assert common.on_each(call) == [1.0] * WORKERS
@@ -243,10 +257,10 @@ def test_rank_0_value_survives_its_replacement(common: Common) -> None:
     assert common.clients[0].first("seed", "999", "paceline.shard()") == "100"
 
 
-@pytest.mark.seconds(0.5)
-def test_waiting_for_rank_0_fails_with_its_name(common: Common) -> None:
+def test_waiting_for_rank_0_fails_with_its_name(common: Common, monkeypatch: pytest.MonkeyPatch) -> None:
+    time_out_when(monkeypatch, lambda: True)
     with pytest.raises(
-        PeerLost, match=r"waited 0.5 s \(spec.runPolicy.startTimeoutSeconds\) for worker-0 to call paceline.shard\(\)"
+        PeerLost, match=r"waited 20 s \(spec.runPolicy.startTimeoutSeconds\) for worker-0 to call paceline.shard\(\)"
     ):
         common.clients[1].first("seed", "", "paceline.shard()")
     common.clients[0].differs_from("x", "y")

@@ -27,6 +27,7 @@ from paceline_core.strategies import STRATEGIES
 from tests.support import checkpoint_folder
 from tests.support.inprocess import Served, Trainee, equal
 from tests.support.runs import Run, eventually
+from tests.support.script_edits import edited
 from tests.support.trainer.failures import with_line
 
 pytestmark = pytest.mark.slow
@@ -444,7 +445,7 @@ except Exception as error:
     "script0-Synchronous-3-worker-1: exited with code 3", "script3-Synchronous-1-worker-1: ValueError: only me"
 )
 def test_nonzero_sys_exit_fails_the_run(run: Run, script: str, strategy: str, code: str, message: str) -> None:
-    outcome = run(script.replace("CODE", code), strategy=strategy)
+    outcome = run(edited(script, {"CODE": code}), strategy=strategy)
     assert outcome.code == 1, outcome.output
     assert message in outcome.output
     assert outcome.result["version"] <= 3, "the others continued without it"

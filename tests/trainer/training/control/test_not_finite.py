@@ -24,6 +24,7 @@ from paceline_core.result import Result
 from paceline_core.status import Status
 from tests.support.run_builders import a_result, a_run, a_status, a_worker
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.json_text import strictly
 from tests.support.trainer.messages import reported_step
 
@@ -51,7 +52,7 @@ QUIETLY = "optimizer.zero_grad(); loss.backward(); model[1].bias.grad.fill_(floa
 @pytest.mark.sweep_except("Synchronous")
 def test_nonfinite_loss_appears_in_log_and_result(run: Run, strategy: str) -> None:
     gradients = {"timeoutSeconds": 30, "onNonFinite": "Report"}
-    outcome = run(SCRIPT.replace("LINE", DIVERGES), strategy=strategy, servers=2, gradients=gradients)
+    outcome = run(edited(SCRIPT, {"LINE": DIVERGES}), strategy=strategy, servers=2, gradients=gradients)
     assert outcome.code == 0, outcome.output
     assert "-0] worker-1: loss is inf at step 17\n" in outcome.output, outcome.output
     assert "\nworker-1: loss is inf at step 17\n" in outcome.output
@@ -69,7 +70,7 @@ def test_nonfinite_loss_appears_in_log_and_result(run: Run, strategy: str) -> No
 @pytest.mark.sweep_except("Synchronous")
 def test_fail_policy_names_the_worker_and_step(run: Run, strategy: str) -> None:
     gradients = {"timeoutSeconds": 30, "onNonFinite": "Fail"}
-    outcome = run(SCRIPT.replace("LINE", LOSS), strategy=strategy, gradients=gradients)
+    outcome = run(edited(SCRIPT, {"LINE": LOSS}), strategy=strategy, gradients=gradients)
     assert outcome.code == 1, outcome.output
     assert outcome.result["error"]["message"] == "NotFinite: worker-1: loss is nan at step 17", outcome.output
 
@@ -78,12 +79,8 @@ def test_fail_policy_names_the_worker_and_step(run: Run, strategy: str) -> None:
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
 def test_fail_policy_catches_a_nonfinite_gradient(run: Run, strategy: str) -> None:
-    script = (
-        SCRIPT.replace("LINE", QUIETLY)
-        .replace("paceline.rank() == 1", "True")
-        .replace("paceline.report(loss=loss)", "")
-    )
-    script = script.replace("range(1, 31)", "range(1, 18)")
+    script = edited(SCRIPT, {"LINE": QUIETLY, "paceline.rank() == 1": "True", "paceline.report(loss=loss)": ""})
+    script = edited(script, {"range(1, 31)": "range(1, 18)"})
     outcome = run(script, strategy=strategy, servers=2, gradients={"timeoutSeconds": 30, "onNonFinite": "Fail"})
     assert outcome.code == 1, outcome.output
     message = outcome.result["error"]["message"]
@@ -101,7 +98,7 @@ GRADIENT = "loss = loss * float('VALUE')"
 )
 @pytest.mark.sweep_except("Synchronous-nan", "LocalSteps-nan", "AllReduce-nan")
 def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value: str) -> None:
-    script = SCRIPT.replace("step >= 17", "20 > step >= 17").replace("LINE", GRADIENT.replace("VALUE", value))
+    script = edited(SCRIPT, {"step >= 17": "20 > step >= 17", "LINE": edited(GRADIENT, {"VALUE": value})})
     outcome = run(script, strategy=strategy, servers=2)
     assert outcome.code == 0, outcome.output
     assert outcome.result["weights_not_finite"] is None
@@ -117,7 +114,7 @@ def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value
 @pytest.mark.parametrize("strategy", ["Asynchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
 def test_persistent_nonfinite_gradients_fail_the_run(run: Run, strategy: str) -> None:
-    script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", GRADIENT.replace("VALUE", "inf"))
+    script = edited(SCRIPT, {"range(1, 31)": "range(1, 201)", "LINE": edited(GRADIENT, {"VALUE": "inf"})})
     outcome = run(script, strategy=strategy)
     assert outcome.code == 1, outcome.output
     message = outcome.result["error"]["message"]
@@ -143,8 +140,8 @@ BOTH = """
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce-False")
 def test_persistent_nonfinite_second_optimizer_fails_run(run: Run, strategy: str, both: bool) -> None:
-    script = SCRIPT.replace("range(1, 31)", "range(1, 201)").replace("LINE", DIVERGES if both else "pass")
-    script = script.replace("for step", f"{SECOND}for step").replace("    optimizer.step()\n", BOTH)
+    script = edited(SCRIPT, {"range(1, 31)": "range(1, 201)", "LINE": DIVERGES if both else "pass"})
+    script = edited(script, {"for step": f"{SECOND}for step", "    optimizer.step()\n": BOTH})
     outcome = run(script, strategy=strategy)
     assert outcome.code == 1, outcome.output
     message, gradient = outcome.result["error"]["message"], r"gradient of ([01]\.)?(weight|bias) is not finite at step"
@@ -161,7 +158,7 @@ def test_server_catches_unreported_nonfinite_gradient(run: Run, strategy: str) -
         "from paceline.training.backends.parameter_server.client import gradient_buckets\n"
         "gradient_buckets.first_not_finite = lambda _: None\n"
     )
-    outcome = run(lies + SCRIPT.replace("LINE", GRADIENT.replace("VALUE", "nan")), strategy=strategy, servers=2)
+    outcome = run(lies + edited(SCRIPT, {"LINE": edited(GRADIENT, {"VALUE": "nan"})}), strategy=strategy, servers=2)
     assert outcome.code == 1, outcome.output
     pattern = "worker-1: the gradient of [01].(weight|bias) is not finite at step 17, and the worker did not report it"
     assert re.search(pattern, outcome.output), outcome.output

@@ -17,6 +17,7 @@ from paceline.training.control.non_finite_gradients import GradientRecord
 from paceline_core.errors import NotFinite, ProtocolError, WorkerQuarantined
 from paceline_core.reporting.finiteness import MAX_CONSECUTIVE, QUARANTINE_THRESHOLD
 from tests.support.runs import Run, eventually
+from tests.support.script_edits import edited
 from tests.support.trainer.messages import store_request
 
 SCRIPT = """
@@ -68,7 +69,7 @@ QUARANTINE_MESSAGE = (
 @pytest.mark.sweep_except("Synchronous")
 def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) -> None:
     outcome = run(
-        SCRIPT.replace("SPOILS", ONCE).replace("EPOCHS", "2"),
+        edited(SCRIPT, {"SPOILS": ONCE, "EPOCHS": "2"}),
         strategy=mode,
         workers=3,
         servers=2,
@@ -91,11 +92,11 @@ def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) ->
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep_except("AllReduce")
 def test_one_faulty_optimizer_triggers_quarantine(run: Run, mode: str) -> None:
-    script = SCRIPT.replace("loader =", f"{SECOND}loader =").replace(STEP, TWO_STEPS.replace("SPOILS", ONCE))
-    outcome = run(script.replace("EPOCHS", "2"), strategy=mode, workers=3, checkpoint={"everySteps": 1000})
+    script = edited(SCRIPT, {"loader =": f"{SECOND}loader =", STEP: edited(TWO_STEPS, {"SPOILS": ONCE})})
+    outcome = run(edited(script, {"EPOCHS": "2"}), strategy=mode, workers=3, checkpoint={"everySteps": 1000})
     assert outcome.code == 0, outcome.output
     (quarantine,) = outcome.result["quarantined"]
-    assert re.fullmatch(QUARANTINE_MESSAGE.replace(r"[02].(weight|bias)", "(weight|bias)"), quarantine["message"]), (
+    assert re.fullmatch(edited(QUARANTINE_MESSAGE, {r"[02].(weight|bias)": "(weight|bias)"}), quarantine["message"]), (
         quarantine
     )
 
@@ -105,7 +106,7 @@ def test_one_faulty_optimizer_triggers_quarantine(run: Run, mode: str) -> None:
 @pytest.mark.sweep_except("Synchronous")
 def test_faulty_replacement_fails_the_run(run: Run, mode: str) -> None:
     outcome = run(
-        SCRIPT.replace("SPOILS", "True").replace("EPOCHS", "4"),
+        edited(SCRIPT, {"SPOILS": "True", "EPOCHS": "4"}),
         strategy=mode,
         workers=3,
         checkpoint={"everySteps": 1000},

@@ -8,6 +8,7 @@ from paceline.training.control.shares import Share, check_shares
 from paceline_core.errors import UsageError
 from paceline_core.knobs import Knobs, LocalRounds
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 ROUNDS = LocalRounds(
     steps=5, learning_rate=1.0, momentum=0.0, nesterov=False, by_samples=False, grace=None, updates=None
@@ -87,7 +88,7 @@ for x in paceline.shard(torch.utils.data.DataLoader(rows)):
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.sweep_except("Synchronous-quits")
 def test_run_fails_only_if_replacement_quits(run: Run, strategy: str, quits: bool) -> None:
-    script = SCRIPT.replace("TOTAL", "None" if strategy == "Synchronous" else "30").replace("QUITS", str(quits))
+    script = edited(SCRIPT, {"TOTAL": "None" if strategy == "Synchronous" else "30", "QUITS": str(quits)})
     outcome = run(script, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == int(quits), outcome.output
     if quits:

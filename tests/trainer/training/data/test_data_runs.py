@@ -7,6 +7,7 @@ import pytest
 
 from paceline_core.modes import MODES
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.data_runs import PATIENT
 
 HEAD = """
@@ -62,7 +63,7 @@ def test_sharding_survives_peeks_and_follows_the_seed(run: Run, strategy: str) -
     if strategy in PATIENT:
         spec |= {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}}
     for seed in (1, 1, 2):
-        outcome = run(EPOCHS.replace("SEED", str(seed)), **spec)
+        outcome = run(edited(EPOCHS, {"SEED": str(seed)}), **spec)
         assert outcome.code == 0, outcome.output
         orders += re.findall("ORDER.*", outcome.output)
     assert orders[0] == orders[1] != orders[2]
@@ -94,7 +95,7 @@ if rank == 1:
 @pytest.mark.slow
 def test_all_batches_of_a_stale_step_are_recomputed(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 1, "onStale": "Recompute"}}
-    outcome = run(ACCUMULATED.replace("SEED", "0"), parameterServer=server)
+    outcome = run(edited(ACCUMULATED, {"SEED": "0"}), parameterServer=server)
     assert outcome.code == 0, outcome.output
     given = next(eval(text) for text in re.findall(r"GIVEN (.*)", outcome.output))
     rejected = [eval(text) for text in re.findall(r"REJECTED (.*)", outcome.output)]
@@ -126,7 +127,7 @@ TOLD = "all workers have reported the same loss for 20 steps: do they all read t
 @pytest.mark.parametrize(("own", "averaged", "times"), [("0", "False", 1), ("rank", "False", 0), ("rank", "True", 0)])
 @pytest.mark.sweep_except("0-False-1-Synchronous", "rank-True-0-Synchronous")
 def test_identical_data_on_all_workers_warns_once(run: Run, strategy: str, own: str, averaged: str, times: int) -> None:
-    script = SAME.replace("SEED", "0").replace("OWN", own).replace("AVERAGED", averaged)
+    script = edited(SAME, {"SEED": "0", "OWN": own, "AVERAGED": averaged})
     outcome = run(script, strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count(f"paceline warning: {TOLD}") == times, outcome.output

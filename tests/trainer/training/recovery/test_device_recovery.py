@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.runs import SERVER_WITH_GPU, Outcome, Reference, Run, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import seen
 from tests.support.trainer.restarts import KEPT, ended, killed_when, started, steps_of
 
@@ -122,7 +123,7 @@ def test_lost_shard_saved_from_replica_on_a_device(tmp_path: Path, reference: Re
 def test_two_process_pod_resumes_exactly(run: Run, more: dict[str, Any]) -> None:
     spec = settings("LocalSteps", "sim", localSteps={"steps": 2, **more}) | {"workers": 1, "processes": 2}
     # The second process resumes from the first one's snapshot with a new seed, so its dropout would differ.
-    script = SCRIPT.replace("Dropout(0.3)", "Tanh()") + (
+    script = edited(SCRIPT, {"Dropout(0.3)": "Tanh()"}) + (
         "anchors = paceline.all_gather(len(paceline._training().backend.exchanges[0]._anchor))\n"
         "assert anchors[0] > anchors[1] == 0\n"
         "assert len(set(paceline.all_gather(sum(each.sum().item() for each in model.parameters())))) == 1\n"

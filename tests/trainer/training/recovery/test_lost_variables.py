@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.script_edits import edited
 from tests.support.trainer.restarts import KEPT
 
 pytestmark = pytest.mark.slow
@@ -56,7 +57,7 @@ SPEC = {"checkpoint": {"everySteps": 11}, "gradients": {"timeoutSeconds": 600}, 
 
 
 def epochs(turn, end=""):
-    return START + EPOCHS.replace("TURN", turn) + end
+    return START + edited(EPOCHS, {"TURN": turn}) + end
 
 
 @pytest.mark.parametrize(
@@ -92,7 +93,7 @@ def test_forgotten_best_weights_are_reported(run, strategy):
 @pytest.mark.sweep
 def test_loop_restarting_its_loader_makes_all_updates(run):
     fetch = "try: x = next(source)\n    except StopIteration: source = iter(batches); x = next(source)"
-    outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
+    outcome = run(START + edited(STEPS, {"FETCH": fetch}), strategy="AllReduce", **SPEC)
     assert outcome.code == 0, outcome.output
     assert outcome.output.count("updates 30") == 2
     assert "Exception ignored" not in outcome.output
@@ -100,7 +101,7 @@ def test_loop_restarting_its_loader_makes_all_updates(run):
 
 def test_unresumable_loop_error_suggests_paceline_steps(run):
     fetch = "if (x := next(source, None)) is None: source = iter(batches); x = next(source)"
-    outcome = run(START + STEPS.replace("FETCH", fetch), strategy="AllReduce", **SPEC)
+    outcome = run(START + edited(STEPS, {"FETCH": fetch}), strategy="AllReduce", **SPEC)
     assert outcome.code == 1, outcome.output
     assert "paceline.steps(batches, total)" in outcome.result["error"]["message"]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, Reference, eventually
+from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import SCRIPT, seen
 from tests.support.trainer.replaced_worker import SCRIPTS, SLOW, STEPS, asked
@@ -63,7 +64,7 @@ def test_killed_worker_is_replaced_with_exact_result(
 def test_replacement_may_start_later_than_gradient_timeout(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
-    late = SLOW.replace("model, optimizer = pa", LATE + "model, optimizer = pa", 1)
+    late = edited(SLOW, {"model, optimizer = pa": LATE + "model, optimizer = pa"}, count=1)
     runner = started(tmp_path, asked(mode, 3, 1000, gradients={"timeoutSeconds": 10}), late)
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
     outcome = ended(runner, tmp_path)
@@ -74,23 +75,25 @@ def test_replacement_may_start_later_than_gradient_timeout(
 
 LATE = 'if os.environ["PACELINE_INCARNATION"] != "0": time.sleep(14)  # as if its image were pulled\n'
 WAITS = """
-import os, threading, time
+import os, time
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import FrameKind
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 died, ordinal = os.environ["SEEN"] + "-died", os.environ["PACELINE_ORDINAL"]
-def dies():
-    open(died, "w").close()
-    os.kill(os.getpid(), 9)
-def waits():
-    if ordinal == "1" and "DIES" in os.environ and not os.path.exists(died): threading.Timer(0.5, dies).start()
+def die_awaiting_the_answer(channel, *kinds, expect=Channel.expect, **options):
+    if FrameKind.WAITING in kinds:
+        open(died, "w").close()
+        os.kill(os.getpid(), 9)
+    return expect(channel, *kinds, **options)
 def meet(self, native, ask=RendezvousStore.meet):
-    waits()
+    if ordinal == "1" and "DIES" in os.environ and not os.path.exists(died): Channel.expect = die_awaiting_the_answer
     ask(self, native)
 RendezvousStore.meet = meet
 while ordinal == "2" and "DIES" in os.environ and not os.path.exists(died): time.sleep(0.05)
 while ordinal == "1" and not os.path.exists(os.environ["SEEN"] + "-released"): time.sleep(0.05)
 if "GATHERS" in os.environ: paceline.mean(1.0)
 """
-COME = SCRIPT.replace("model, optimizer = paceline", WAITS + "model, optimizer = paceline", 1)
+COME = edited(SCRIPT, {"model, optimizer = paceline": WAITS + "model, optimizer = paceline"}, count=1)
 
 
 @pytest.mark.slow
@@ -113,23 +116,31 @@ def test_worker_killed_during_startup_is_replaced_alone(
     assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
 
 
-JOINS = """
-import os, threading, time, torch, paceline
-from torch import nn
+# It calls `joined()` when the worker has asked both servers to join, and waits for their answers.
+AFTER_JOINING = """
+import itertools
 from paceline.base.transport.frames import FrameKind
-from paceline.training.backends.parameter_server.client.shard_connection import ShardConnection
+from paceline.training.backends.parameter_server.client import shard_connection
+asked_servers = itertools.count(1)
+def await_answer(channel, *kinds, expect=shard_connection._expect):
+    if FrameKind.APPLIED in kinds and next(asked_servers) == 2: joined()
+    return expect(channel, *kinds)
+shard_connection._expect = await_answer
+"""
+JOINS = (
+    AFTER_JOINING
+    + """
+import os, time, torch, paceline
+from torch import nn
 ordinal, incarnation = os.environ["PACELINE_ORDINAL"], os.environ["PACELINE_INCARNATION"]
-joined = os.environ["SEEN"] + "-joined-"
-def happens():
-    open(joined + incarnation, "w").close()
-    if "DIES" in os.environ and incarnation == "0": os.kill(os.getpid(), 9)
-def asks(self, channel, commit, ask=ShardConnection._commit):
-    if ordinal == "0" and commit.header.kind is FrameKind.JOIN: threading.Timer(0.5, happens).start()
-    return ask(self, channel, commit)
-ShardConnection._commit = asks
+marker = os.environ["SEEN"] + "-joined-"
+def joined():
+    if ordinal == "0":
+        open(marker + incarnation, "w").close()
+        if "DIES" in os.environ and incarnation == "0": os.kill(os.getpid(), 9)
 torch.manual_seed(int(ordinal))
 model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 1))
-while ordinal == "1" and not os.path.exists(joined + "1"): time.sleep(0.05)
+while ordinal == "1" and not os.path.exists(marker + "1"): time.sleep(0.05)
 model, optimizer = paceline.distribute(model, torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1))
 for _ in range(5):
     model(torch.randn(8, 4)).mean().backward()
@@ -137,6 +148,7 @@ for _ in range(5):
     optimizer.zero_grad()
 print("frozen", model[0].weight.sum().item())
 """
+)
 
 
 @pytest.mark.slow
@@ -149,24 +161,22 @@ def test_frozen_weights_agree_after_early_rank_0_loss(tmp_path: Path) -> None:
     assert outcome.result["weights_sha256"]
 
 
-WAITS_FOR_OTHERS = SCRIPT.replace(
-    "model, optimizer = paceline",
-    """
-import threading
-from paceline.base.transport.frames import FrameKind
-from paceline.training.backends.parameter_server.client.shard_connection import ShardConnection
+WAITS_FOR_OTHERS = edited(
+    SCRIPT,
+    {
+        "model, optimizer = paceline": (
+            AFTER_JOINING
+            + """
 died, ordinal = os.environ["SEEN"] + "-died", os.environ["PACELINE_ORDINAL"]
-def dies():
-    open(died, "w").close()
-    os.kill(os.getpid(), 9)
-def asks(self, channel, commit, ask=ShardConnection._commit):
-    joins = ordinal == "1" and commit.header.kind is FrameKind.JOIN
-    if joins and not os.path.exists(died): threading.Timer(0.5, dies).start()
-    return ask(self, channel, commit)
-ShardConnection._commit = asks
+def joined():
+    if ordinal == "1" and not os.path.exists(died):
+        open(died, "w").close()
+        os.kill(os.getpid(), 9)
 while ordinal == "2" and not os.path.exists(died): time.sleep(0.05)
-model, optimizer = paceline""",
-    1,
+model, optimizer = paceline"""
+        )
+    },
+    count=1,
 )
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from paceline.training.recovery.run_record import RunRecord, differences
+from tests.support.script_edits import edited
 
 SCRIPT = """
 import copy, torch, paceline
@@ -34,10 +35,10 @@ STATED = [
 
 @pytest.mark.slow
 def test_summary_states_each_difference(run):
-    first = run(SCRIPT.replace("SIZE", "1"), strategy="AllReduce", workers=1, checkpoint={"everySteps": 6})
+    first = run(edited(SCRIPT, {"SIZE": "1"}), strategy="AllReduce", workers=1, checkpoint={"everySteps": 6})
     assert "would restart all workers, because the registered object average_1" in first.output
     options = {"strategy": "AllReduce", "gradients": {"maxNorm": 3.0}}
-    resumed = run(SCRIPT.replace("SIZE", "2"), "--resume", str(first.folder), **options)
+    resumed = run(edited(SCRIPT, {"SIZE": "2"}), "--resume", str(first.folder), **options)
     assert resumed.code == 0, resumed.output
     warnings = "\n".join(resumed.result["warnings"])
     assert [each for each in STATED if each not in warnings] == []

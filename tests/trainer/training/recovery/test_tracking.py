@@ -13,6 +13,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest import results_policy
 from tests.support.inprocess import launch
 from tests.support.runs import Run, environment
+from tests.support.script_edits import edited
 
 SCRIPT = """
 import os
@@ -55,7 +56,7 @@ def steps_in(file: Path) -> list[int]:
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("AllReduce")
 def test_replacement_logs_each_step_once(run: Run, tmp_path: Path, strategy: str) -> None:
-    outcome = run(SCRIPT.replace("REGISTER", ""), strategy=strategy, checkpoint=CHECKPOINT)
+    outcome = run(edited(SCRIPT, {"REGISTER": ""}), strategy=strategy, checkpoint=CHECKPOINT)
     assert outcome.code == 0, outcome.output
     assert len(run_ids(outcome.output)) == 1
     assert steps_in(tmp_path / "logged") == list(range(11))
@@ -66,7 +67,7 @@ def test_replacement_logs_each_step_once(run: Run, tmp_path: Path, strategy: str
 
 @pytest.mark.slow
 def test_run_id_survives_a_restart_and_a_resume(run: Run, tmp_path: Path) -> None:
-    script = SCRIPT.replace("REGISTER", "paceline.state(best={})")
+    script = edited(SCRIPT, {"REGISTER": "paceline.state(best={})"})
     first = run(script, strategy="AllReduce", workers=1, checkpoint=CHECKPOINT)
     resumed = run(script, "--resume", str(first.folder), strategy="AllReduce", workers=1, checkpoint=CHECKPOINT)
     assert (first.code, resumed.code) == (0, 0), first.output + resumed.output

@@ -11,6 +11,7 @@ from paceline_core.errors import UsageError
 from paceline_core.lifecycle.launch import Role
 from tests.support.inprocess import launch
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 SHOW = "import sys, paceline; print(paceline.rank(), paceline.world_size(), 'torch' in sys.modules)"
 
@@ -65,7 +66,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
 @pytest.mark.sweep_except("fork")
 def test_data_loader_processes_know_their_rank(run: Run, method: str) -> None:
-    outcome = run(SPAWNED.replace("METHOD", method))
+    outcome = run(edited(SPAWNED, {"METHOD": method}))
     assert outcome.code == 0, outcome.output
     assert [f"[worker-{r}] loads for {r} of 2" in outcome.output for r in (0, 1)] == [True, True], outcome.output
 

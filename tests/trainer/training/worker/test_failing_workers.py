@@ -12,6 +12,7 @@ from paceline_core.modes import MODES
 from tests.support.inprocess import Served, Trainee
 from tests.support.run_builders import a_result, a_run, a_status
 from tests.support.runs import Run, eventually
+from tests.support.script_edits import edited
 
 SCRIPT = """
 import os, signal, sys, time, torch, paceline
@@ -36,7 +37,7 @@ for step in range(1, 30):
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Asynchronous-sys.exit('at five')", "AllReduce-raise ValueError('at five')")
 def test_failed_run_records_its_last_steps(run: Run, strategy: str, how: str) -> None:
-    outcome = run(SCRIPT.replace("HOW", how), strategy=strategy)
+    outcome = run(edited(SCRIPT, {"HOW": how}), strategy=strategy)
     assert outcome.code == 1
     assert "at five" in outcome.result["error"]["message"], outcome.output
     with (outcome.folder / "steps.csv").open(newline="") as file:

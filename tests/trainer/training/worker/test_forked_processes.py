@@ -4,6 +4,7 @@ import pytest
 
 from paceline_core.modes import MODES
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.data_runs import PATIENT
 
 FORKS = """
@@ -93,10 +94,10 @@ def test_forked_child_does_not_affect_the_worker(run: Run, strategy: str) -> Non
 )
 @pytest.mark.sweep_except("AllReduce-fork")
 def test_multiprocessing_child_can_be_the_worker(run: Run, strategy: str, starts: str) -> None:
-    script = WITHIN.replace("STARTS", starts)
-    outcome = run(script.replace("FAILS", "False"), strategy=strategy)
+    script = edited(WITHIN, {"STARTS": starts})
+    outcome = run(edited(script, {"FAILS": "False"}), strategy=strategy)
     assert outcome.code == 0, outcome.output
     assert [w["step"] for w in outcome.result["workers"]] == [5, 5]
-    failed = run(script.replace("FAILS", "True"), strategy=strategy)
+    failed = run(edited(script, {"FAILS": "True"}), strategy=strategy)
     assert failed.code == 1
     assert "ValueError: in a process of multiprocessing" in failed.result["error"]["message"], failed.output

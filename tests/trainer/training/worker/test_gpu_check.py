@@ -16,6 +16,7 @@ from paceline.training.worker.gpu_driver import (
 )
 from tests.support import simulated_device
 from tests.support.runs import Run, command, environment, manifest, write
+from tests.support.script_edits import edited
 
 STEP = """
 model = torch.nn.Linear(2, 1)
@@ -24,8 +25,8 @@ JOIN
 model(torch.ones(2)).backward()
 optimizer.step()
 """
-DISTRIBUTED = "import torch, paceline" + STEP.replace("JOIN", "paceline.distribute(model, optimizer)")
-NATIVE = "import torch" + STEP.replace("JOIN", "torch.distributed.init_process_group('gloo')")
+DISTRIBUTED = "import torch, paceline" + edited(STEP, {"JOIN": "paceline.distribute(model, optimizer)"})
+NATIVE = "import torch" + edited(STEP, {"JOIN": "torch.distributed.init_process_group('gloo')"})
 LIMIT = {"limits": {"nvidia.com/gpu": 1}}
 CLAIM = {"claims": [{"name": "device"}]}
 
@@ -112,7 +113,7 @@ def test_simulated_device_reports_only_a_cpu_model_as_unused(
     device: str, unused: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", simulated_device.variables()["PYTHONPATH"])
-    script = DISTRIBUTED.replace("(2, 1)", f"(2, 1).to('{device}')").replace("ones(2)", f"ones(2).to('{device}')")
+    script = edited(DISTRIBUTED, {"(2, 1)": f"(2, 1).to('{device}')", "ones(2)": f"ones(2).to('{device}')"})
     code, output = run_as_in_a_pod(tmp_path, script, "Synchronous", LIMIT, visible="0")
     assert code == 0, output
     assert ("move the model to the GPU" in output) == (unused is not None)

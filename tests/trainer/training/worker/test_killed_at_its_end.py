@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 TRAINS = """
 import torch, paceline
@@ -30,7 +31,7 @@ atexit.register(end)
 @pytest.mark.sweep_except("Synchronous-plain-SIGKILL", "Asynchronous-saves-SIGKILL")
 def test_worker_killed_after_finishing_causes_no_restart(run: Run, strategy: str, saves: bool, how: str) -> None:
     more = {"checkpoint": {"everySteps": 2}} if saves else {}
-    outcome = run(ENDS.replace("HOW", how) + TRAINS, strategy=strategy, workers=2, **more)
+    outcome = run(edited(ENDS, {"HOW": how}) + TRAINS, strategy=strategy, workers=2, **more)
     assert outcome.code == 0, outcome.output
     assert outcome.result["restarts"] == []
     if how == "SIGKILL" or not saves:  # a worker of a training that saves heeds the other itself

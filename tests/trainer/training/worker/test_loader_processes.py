@@ -9,6 +9,7 @@ import pytest
 
 from paceline.training._torch import forkserver
 from tests.support.runs import Run, eventually, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.preemption import SAVED
 from tests.support.trainer.restarts import ended, started, steps_of
 
@@ -35,7 +36,7 @@ if __name__ == "__main__":
 @pytest.mark.sweep_except("fork")
 def test_sigterm_to_all_processes_saves_a_checkpoint(tmp_path: Path, method: str) -> None:
     spec = manifest(["python", "train.py"], workers=1, checkpoint={"everySteps": 100_000})
-    runner = started(tmp_path, spec, SCRIPT.replace("METHOD", method).replace("STEPS", "2000"))
+    runner = started(tmp_path, spec, edited(SCRIPT, {"METHOD": method, "STEPS": "2000"}))
     try:
         eventually(lambda: steps_of(tmp_path) >= 3 or runner.poll() is not None)
         processes = psutil.Process(runner.pid).children(recursive=True)
@@ -51,7 +52,7 @@ def test_sigterm_to_all_processes_saves_a_checkpoint(tmp_path: Path, method: str
 
 @pytest.mark.slow
 def test_script_exits_while_loader_processes_are_alive(run: Run) -> None:
-    outcome = run(SCRIPT.replace("METHOD", "fork").replace("STEPS", "2"), workers=1, checkpoint={"everySteps": 100})
+    outcome = run(edited(SCRIPT, {"METHOD": "fork", "STEPS": "2"}), workers=1, checkpoint={"everySteps": 100})
     assert outcome.code == 0, outcome.output
 
 

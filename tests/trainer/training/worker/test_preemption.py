@@ -14,6 +14,7 @@ from paceline_core.lifecycle import limits, timeouts
 from paceline_core.modes import names
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.checkpoints import STEPS
 from tests.support.trainer.preemption import SLOW, members, resume_from_hint, tell, terminated_run
 from tests.support.trainer.restarts import ended, started, steps_of
@@ -212,8 +213,8 @@ def test_workers_exit_within_the_grace_period(tmp_path: Path, strategy: str) -> 
 
 @pytest.mark.slow
 def test_workers_exit_at_once_with_nothing_to_save(tmp_path: Path) -> None:
-    script = STUCK.replace(
-        "for step in range(10):", "print('here', file=seen, flush=True); time.sleep(3600)\nfor step in ():"
+    script = edited(
+        STUCK, {"for step in range(10):": "print('here', file=seen, flush=True); time.sleep(3600)\nfor step in ():"}
     )
     runner = started(tmp_path, with_endless_grace(saving("Synchronous")), script)
     eventually(lambda: steps_of(tmp_path) and steps_of(tmp_path, 1))
@@ -236,7 +237,7 @@ def mine(*_):
 @pytest.mark.sweep_except("after")
 def test_scripts_own_sigterm_handler_is_kept(tmp_path: Path, before: bool) -> None:
     sets, anchor = "signal.signal(signal.SIGTERM, mine)\n", "torch.manual_seed(100"
-    script = OWN + (sets + SLOW if before else SLOW.replace(anchor, sets + anchor))
+    script = OWN + (sets + SLOW if before else edited(SLOW, {anchor: sets + anchor}))
     outcome = terminated_run(tmp_path, saving("Synchronous", runPolicy={"backoffLimit": 0}), "worker-1", script=script)
     assert outcome.code == 1, outcome.output
     assert "[worker-1] mine" in outcome.output
@@ -257,7 +258,7 @@ for method in ("fork", "spawn"):
 @pytest.mark.slow
 def test_terminating_a_child_process_does_not_stop_the_worker(tmp_path: Path) -> None:
     main = "if __name__ == '__main__':\n" + "".join(
-        f"    {line}\n" for line in (STUCK.replace("3600", "0") + FORKS).splitlines()
+        f"    {line}\n" for line in (edited(STUCK, {"3600": "0"}) + FORKS).splitlines()
     )
     outcome = ended(started(tmp_path, saving("Synchronous"), main), tmp_path)
     assert outcome.code == 0, outcome.output

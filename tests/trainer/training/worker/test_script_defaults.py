@@ -7,6 +7,7 @@ import pytest
 
 import paceline
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 SOURCE = Path(paceline.__file__).parent
 MAKERS = {  # what torch.set_default_device and set_default_dtype change
@@ -73,9 +74,9 @@ def test_every_tensor_constructor_sets_device_and_dtype() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_script_can_set_a_default_device(strategy: str, run: Run) -> None:
-    text = SCRIPT.replace("BEFORE", "").replace("CONTEXT", "torch.device('meta')")
+    text = edited(SCRIPT, {"BEFORE": "", "CONTEXT": "torch.device('meta')"})
     outcome = run(
-        text.replace("AFTER", "torch.set_default_device('meta')"), strategy=strategy, gradients={"bucketMib": 0.02}
+        edited(text, {"AFTER": "torch.set_default_device('meta')"}), strategy=strategy, gradients={"bucketMib": 0.02}
     )
     assert outcome.code == 0, outcome.output
     assert "[worker-1] gathered [1.0, 1.0] 2" in outcome.output
@@ -85,6 +86,6 @@ def test_script_can_set_a_default_device(strategy: str, run: Run) -> None:
 @pytest.mark.sweep
 def test_distribute_works_in_inference_mode_with_float64(run: Run) -> None:
     before = "torch.set_default_dtype(torch.float64); torch.use_deterministic_algorithms(True)"
-    text = SCRIPT.replace("BEFORE", before).replace("CONTEXT", "torch.inference_mode()").replace("AFTER", "")
+    text = edited(SCRIPT, {"BEFORE": before, "CONTEXT": "torch.inference_mode()", "AFTER": ""})
     outcome = run(text, strategy="AllReduce", gradients={"bucketMib": 0.02})
     assert outcome.code == 0, outcome.output

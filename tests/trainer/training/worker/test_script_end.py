@@ -9,6 +9,7 @@ import pytest
 
 from paceline.training.worker import script_end
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.runs import Running, gone, script
 
 SILENT = "exited with code 0 without reporting that it finished"
@@ -40,7 +41,7 @@ def test_silent_exit_fails_the_run_immediately(strategy: str, end: str, workers:
 
 @pytest.mark.slow
 def test_lingering_thread_and_process_are_named_and_awaited(run: Run) -> None:
-    after = "\n".join(text.replace("SECONDS", "2") for text in (THREAD, PROCESS))
+    after = "\n".join(edited(text, {"SECONDS": "2"}) for text in (THREAD, PROCESS))
     outcome = run(SOON + script(3, 0) + "\n" + after + "\n", workers=1)
     assert outcome.code == 0, outcome.output
     pattern = (
@@ -51,7 +52,7 @@ def test_lingering_thread_and_process_are_named_and_awaited(run: Run) -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_ends_a_run_that_waits_for_a_thread(tmp_path: Path) -> None:
-    running = Running(tmp_path, SOON + script(3, 0) + "\n" + THREAD.replace("SECONDS", "1000") + "\n")
+    running = Running(tmp_path, SOON + script(3, 0) + "\n" + edited(THREAD, {"SECONDS": "1000"}) + "\n")
     running.wait_for("is waiting for its thread 'uploader'")
     training_id = running.training_id()
     running.process.send_signal(signal.SIGINT)

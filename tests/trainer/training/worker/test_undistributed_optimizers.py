@@ -10,6 +10,7 @@ from paceline.training.control.key_value_store import Comparisons
 from paceline.training.worker.undistributed_optimizers import UndistributedOptimizers
 from paceline_core.errors import WeightsDiffer
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 
 class Worker:
@@ -126,6 +127,6 @@ AFTERWARDS = "[(body,)] * 3 + [(head,)] * 3"
 )
 @pytest.mark.sweep_except("AllReduce")
 def test_forgotten_optimizer_fails_the_run(run: Run, strategy: str, steps: str) -> None:
-    outcome = run(SCRIPT.replace("STEPS", steps), strategy=strategy)
+    outcome = run(edited(SCRIPT, {"STEPS": steps}), strategy=strategy)
     assert outcome.code == 1, outcome.output
     assert "trained 1.weight, 1.bias with different gradients" in outcome.result["error"]["message"], outcome.output

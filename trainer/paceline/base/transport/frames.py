@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from paceline.base.transport.messages import Message, plain
+from paceline.base.transport.messages import plain
 from paceline_core.errors import ProtocolError
 
 MAGIC = b"PACE"
@@ -179,9 +179,12 @@ class Header:
         return cls(kind, training, worker, incarnation, step, version, bucket, nbytes, flags)
 
 
-def to_json(message: Message | Mapping[str, Any]) -> bytes:
-    """Encode a control frame's payload. Non-finite numbers become strings, which `messages.parse` converts back."""
-    value = plain(message) if isinstance(message, Message) else message
+def to_json(message: object) -> bytes:
+    """Encode a control frame's payload, which is a `Message`, a dataclass or a mapping of plain values.
+
+    Non-finite numbers become strings, which `messages.parse` converts back.
+    """
+    value = message if isinstance(message, Mapping) else plain(message)
     try:
         text = ENCODER.encode(value)
     except ValueError:  # Non-finite numbers are rare, so the value is traversed only after encoding fails.

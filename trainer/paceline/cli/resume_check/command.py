@@ -142,7 +142,7 @@ class ResumeCheck:
             return not saves
         is_replaced = all(restart.alone for restart in restarts)
         self._was_replaced_alone |= is_replaced
-        recovery = "it was replaced alone" if is_replaced else f"all resumed from step {restarts[-1]['step']}"
+        recovery = "it was replaced alone" if is_replaced else f"all resumed from step {restarts[-1].step}"
         _print(f"{name}: exact; {recovery}")
         return True
 

@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from tests.support.runs import command, environment, manifest, write
+from tests.support.script_edits import edited
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("on_device")]
 
@@ -51,10 +52,10 @@ def found(outcome):
 
 @pytest.mark.parametrize("layers", [24, pytest.param(96, marks=pytest.mark.sweep)])
 def test_step_has_one_sync_and_ddp_memory(run, layers):
-    script = BUDGET.replace("LAYERS", str(layers))
+    script = edited(BUDGET, {"LAYERS": str(layers)})
     gradients = {"bucketMib": 0.01, "maxNorm": 1.0, "timeoutSeconds": 60}
-    ours = found(run(script.replace("SETUP", DISTRIBUTE), strategy="AllReduce", gradients=gradients))
-    ddp = found(run(script.replace("SETUP", DDP), strategy="AllReduce"))
+    ours = found(run(edited(script, {"SETUP": DISTRIBUTE}), strategy="AllReduce", gradients=gradients))
+    ddp = found(run(edited(script, {"SETUP": DDP}), strategy="AllReduce"))
     assert len(ours["syncs"]) <= 3, ours["syncs"]
     assert ddp["syncs"] == [], "observing DDP adds no sync"
     assert ours["peak"] <= 1.05 * ddp["peak"]
@@ -165,7 +166,7 @@ def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):
         ["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3}
     )
     training["spec"]["workers"] |= {"minReplicas": 1, "onLoss": on_loss}
-    file = write(tmp_path, RESUMABLE.replace("DIES", "9"), training)
+    file = write(tmp_path, edited(RESUMABLE, {"DIES": "9"}), training)
     done = subprocess.run(
         command(file, tmp_path / "run"), cwd=tmp_path, env=environment(), capture_output=True, text=True
     )

@@ -14,6 +14,7 @@ from paceline.training.control.messages import Checksums
 from paceline.training.model import weight_checksum
 from paceline_core.errors import ProtocolError, WeightsDiffer
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 
 SCRIPT = """
 import torch, paceline
@@ -32,7 +33,7 @@ END
 
 
 def script(steps: int = 5, change: str = "pass", end: str = "pass") -> str:
-    return SCRIPT.replace("STEPS", str(steps)).replace("CHANGE", change).replace("END", end)
+    return edited(SCRIPT, {"STEPS": str(steps), "CHANGE": change, "END": end})
 
 
 def checksum_report(step: int, pair: int = 0, **sums: int) -> list[Checksums]:
@@ -171,7 +172,7 @@ def test_distributing_an_optimizer_twice_is_refused(run: Run) -> None:
 
 @pytest.mark.slow
 def test_mismatched_second_model_is_refused(run: Run) -> None:
-    other = script().replace("torch.nn.Linear(2, 1)", "torch.nn.Linear(2, 1 + paceline.rank())")
+    other = edited(script(), {"torch.nn.Linear(2, 1)": "torch.nn.Linear(2, 1 + paceline.rank())"})
     outcome = run(other, strategy="AllReduce", workers=2)
     assert outcome.code == 1, outcome.output
     assert "worker-1 trains a different model from worker-0: parameters: weight [2, 2]" in outcome.output

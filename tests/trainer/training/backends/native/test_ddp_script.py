@@ -13,13 +13,14 @@ from paceline.launch import startup
 from paceline_core.lifecycle.launch import Launch, Role, local_environments
 from tests.support.inprocess import launch as in_server
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.ddp_script import DDP
 from tests.support.trainer.ring import launch
 
 
 @pytest.mark.slow
 def test_ddp_script_is_measured_and_straggler_named(run: Run, tmp_path: Path) -> None:
-    script = DDP.replace("CHANGE", "pass")
+    script = edited(DDP, {"CHANGE": "pass"})
     outcome = run(script, "--slow", "worker-1=150ms", strategy="AllReduce", workers=3)
     assert outcome.code == 0, outcome.output
     assert outcome.result["verdict"]["worker"] == 1
@@ -54,7 +55,7 @@ def test_ddp_script_refuses_gradient_encoding(run: Run) -> None:
 @pytest.mark.sweep
 def test_only_rank_0_writes_final_weights(run: Run, tmp_path: Path) -> None:
     """Several writers would race for the same temporary file."""
-    outcome = run(DDP.replace("CHANGE", "pass") + SEEN, strategy="AllReduce")
+    outcome = run(edited(DDP, {"CHANGE": "pass"}) + SEEN, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert [path.name for path in tmp_path.glob("saved-by-*")] == ["saved-by-0"]
 
@@ -62,7 +63,7 @@ def test_only_rank_0_writes_final_weights(run: Run, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_diverged_ddp_weights_fail_run(run: Run) -> None:
     change = "if step == 5 and rank == 1: model.module.bias.data.add_(1)"
-    outcome = run(DDP.replace("CHANGE", change), strategy="AllReduce")
+    outcome = run(edited(DDP, {"CHANGE": change}), strategy="AllReduce")
     assert outcome.code == 1, outcome.output
     assert "the weights of worker-1 differ from the others' after step 10: bias" in outcome.output
 
@@ -83,7 +84,7 @@ model.register_comm_hook(local.PostLocalSGDState(None, dist.new_subgroups(1)[0],
 @pytest.mark.parametrize("name", AROUND)
 @pytest.mark.sweep
 def test_zero_and_post_local_sgd_optimizers_train(run: Run, name: str) -> None:
-    script = "import torch.distributed.optim\n" + DDP.replace("CHANGE", "pass").replace(SGD, AROUND[name])
+    script = "import torch.distributed.optim\n" + edited(DDP, {"CHANGE": "pass", SGD: AROUND[name]})
     outcome = run(script, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert [w["step"] for w in outcome.result["workers"]] == [40, 40]
@@ -93,7 +94,7 @@ def test_zero_and_post_local_sgd_optimizers_train(run: Run, name: str) -> None:
 @pytest.mark.sweep
 def test_crashed_ddp_worker_is_named(run: Run) -> None:
     change = "if step == 5 and rank == 1: os._exit(3)"
-    outcome = run(DDP.replace("CHANGE", change), strategy="AllReduce", workers=3)
+    outcome = run(edited(DDP, {"CHANGE": change}), strategy="AllReduce", workers=3)
     assert outcome.code == 1, outcome.output
     assert outcome.result["error"]["replica"] == "worker-1"
 

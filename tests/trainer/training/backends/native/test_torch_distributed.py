@@ -11,6 +11,7 @@ import yaml
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline_core.lifecycle.timeouts import Timeouts
 from tests.support.runs import Outcome, Run, command, environment, eventually, manifest, write
+from tests.support.script_edits import edited
 from tests.support.trainer.ddp_script import DDP
 
 EXAMPLE = Path(__file__).parents[4] / "manifests/examples/fsdp.yaml"
@@ -213,7 +214,7 @@ def test_parameter_servers_refuse_init_process_group(run: Run, before: str, afte
 )
 def test_failed_script_is_restarted(run: Run, failure: str, policy: dict[str, int]) -> None:
     once = f"if step == 5 and rank == 1 and not os.path.exists('failed'): open('failed', 'x'); {failure}"
-    outcome = run(DDP.replace("CHANGE", once), strategy="AllReduce", runPolicy=policy)
+    outcome = run(edited(DDP, {"CHANGE": once}), strategy="AllReduce", runPolicy=policy)
     assert outcome.code == 0, outcome.output
     assert [restart["replica"] for restart in outcome.result["restarts"]] == ["worker-1"]
     assert "All processes restart from the start of the script (restart 1 of" in outcome.output
@@ -268,7 +269,7 @@ def test_accelerate_joins_unless_script_uses_paceline(run: Run, imports: str, pr
     assert outcome.result["version"] == 5
 
 
-OWN_DATA = LOOP.replace("torch.ones(4, 8)", "torch.ones(4, 8) + rank") + "    dist.all_reduce(torch.ones(1))\n"
+OWN_DATA = edited(LOOP, {"torch.ones(4, 8)": "torch.ones(4, 8) + rank"}) + "    dist.all_reduce(torch.ones(1))\n"
 SECOND_MODEL = """
 first = nn.Linear(8, 8)
 first(torch.ones(8))

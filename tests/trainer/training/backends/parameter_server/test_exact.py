@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support.runs import Run, environment
+from tests.support.script_edits import edited
 
 WORKERS, STEPS = 3, 50
 
@@ -72,7 +73,7 @@ for step in range(STEPS):
 
 
 def script(kind: str, clip: bool = False) -> str:
-    return TRAIN.replace("KIND", kind).replace("STEPS", str(STEPS)).replace("CLIP", str(clip))
+    return edited(TRAIN, {"KIND": kind, "STEPS": str(STEPS), "CLIP": str(clip)})
 
 
 def one_process(tmp_path: Path, kind: str, clip: bool) -> dict[str, torch.Tensor]:
@@ -116,9 +117,9 @@ def test_parameter_server_equals_one_process(run: Run, tmp_path: Path, kind: str
         assert torch.equal(found[name], tensor), f"{name}: {(found[name] - tensor).abs().max()}"
 
 
-PLAIN_DDP = (
-    MODEL
-    + """
+PLAIN_DDP = MODEL + edited(
+    (
+        """
 import os, sys, torch.distributed as dist
 from safetensors.torch import save_file
 rank, world, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
@@ -135,7 +136,9 @@ if rank == 0:
     save_file({k: v.clone() for k, v in model.state_dict().items()}, folder + "/plain.safetensors")
 dist.destroy_process_group()
 os._exit(0)  # while Python ends a thread of the group may abort the process (3 of 90 runs, PyTorch 2.15)
-""".replace("STEPS", str(STEPS))
+"""
+    ),
+    {"STEPS": str(STEPS)},
 )
 
 
@@ -143,10 +146,10 @@ os._exit(0)  # while Python ends a thread of the group may abort the process (3 
 @pytest.mark.parametrize(("workers", "kind"), [(2, "adamw"), (3, "sgd")])
 @pytest.mark.sweep_except("2-adamw")
 def test_all_reduce_equals_plain_ddp(run: Run, tmp_path: Path, workers: int, kind: str) -> None:
-    ours = script(kind).replace("paceline.rank(), step)", "paceline.rank(), 3 * step)")
+    ours = edited(script(kind), {"paceline.rank(), step)": "paceline.rank(), 3 * step)"})
     outcome = run(ours, strategy="AllReduce", workers=workers, gradients={"bucketMib": 0.03})
     assert outcome.code == 0, outcome.output
-    (tmp_path / "plain.py").write_text(textwrap.dedent(PLAIN_DDP.replace("KIND", kind)))
+    (tmp_path / "plain.py").write_text(textwrap.dedent(edited(PLAIN_DDP, {"KIND": kind})))
     plain = [
         subprocess.Popen(
             [sys.executable, "plain.py", str(rank), str(workers), str(tmp_path)],

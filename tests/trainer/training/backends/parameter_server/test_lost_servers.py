@@ -12,6 +12,7 @@ import pytest
 from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
+from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
 from tests.support.trainer.checkpoints import SCRIPT, STEPS
 from tests.support.trainer.replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
@@ -19,8 +20,8 @@ from tests.support.trainer.restarts import ended, held_after, killed_when, proce
 
 KILLS = int(os.environ.get("PACELINE_KILL_STEPS", "1"))  # Kills per server; `make sweep` has more.
 SERVERS = 3
-PLAIN = SCRIPT.replace(", num_workers=1", "")  # BatchNorm, Dropout, Adam and two schedulers
-SLOW = PLAIN.replace("    optimizer.zero_grad()", "    optimizer.zero_grad(); time.sleep(0.02)")
+PLAIN = edited(SCRIPT, {", num_workers=1": ""})  # BatchNorm, Dropout, Adam and two schedulers
+SLOW = edited(PLAIN, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.02)"})
 NEVER = 1000  # steps until an ordinary checkpoint
 
 
@@ -137,7 +138,7 @@ def test_successive_server_losses_resume_exactly(tmp_path: Path, undisturbed: Ou
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_server_loss_after_worker_replacement_resumes_exactly(tmp_path: Path, undisturbed: Outcome) -> None:
-    runner = started(tmp_path, replicated_manifest(), SLOW.replace("0.02", "0.1"))
+    runner = started(tmp_path, replicated_manifest(), edited(SLOW, {"0.02": "0.1"}))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 4)
     eventually(lambda: runner.poll() is not None or "rejoined at step" in (tmp_path / "output").read_text())
     before = steps_of(tmp_path)
@@ -171,7 +172,7 @@ def test_surviving_servers_save_without_launcher(tmp_path: Path, undisturbed: Ou
     assert check_each_update_once(tmp_path, lost, before) == restart["step"]
 
 
-MEANS = SLOW.replace("        step += 1\n", "        step += 1\n        paceline.mean(loss.item())\n")
+MEANS = edited(SLOW, {"        step += 1\n": "        step += 1\n        paceline.mean(loss.item())\n"})
 
 
 @pytest.mark.slow
@@ -191,11 +192,11 @@ BY_DATA = "loss * (float('nan') if x.sum() > 2 and paceline.rank() == 0 else 1)"
 AGAIN = """optimizer.step()
         optimizer.zero_grad(); nn.functional.mse_loss(model(x), y).backward(); optimizer.step()"""
 KINDS = {kind: script for kind, (script, _) in SCRIPTS.items()} | {
-    "several steps with one batch": BASE + ADAM + DISTRIBUTE + LOOP.replace("optimizer.step()", AGAIN),
+    "several steps with one batch": BASE + ADAM + DISTRIBUTE + edited(LOOP, {"optimizer.step()": AGAIN}),
     "a gradient that is not finite": BASE
     + ADAM
     + DISTRIBUTE
-    + LOOP.replace("loss.backward()", f"({BY_DATA}).backward()"),
+    + edited(LOOP, {"loss.backward()": f"({BY_DATA}).backward()"}),
 }
 TWO_MODELS = KINDS.pop("two models by turns")  # Its outcome depends on the moment of the kill.
 # The messages for scripts whose steps cannot be replayed.
@@ -258,7 +259,7 @@ def test_server_of_two_models_is_saved_only_after_both_updates(
     tmp_path: Path, reference: Reference, place: str, step: int, message: str
 ) -> None:
     document = replicated_manifest(every=6, gradients={"maxNorm": 0.5})
-    runner = started(tmp_path, document, TWO_MODELS.replace(f'        dies("{place}")\n', HOLD))
+    runner = started(tmp_path, document, edited(TWO_MODELS, {f'        dies("{place}")\n': HOLD}))
     awaited = "seen-held-0", "seen-held-1", "run/checkpoints/step-000000006/checkpoint.json"
     killed_when(runner, "ps-1", lambda: all((tmp_path / name).exists() for name in awaited))
     release(tmp_path)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.lost_coordinator import restarts
 from tests.support.trainer.restarts import ended, started
 
@@ -163,11 +164,12 @@ def test_coordinator_is_replaced_after_sigterm(tmp_path: Path, sha: str) -> None
     assert reported_steps(outcome) == EACH_ONCE
 
 
-EXCHANGES = SCRIPT.replace(
-    "        loss.backward()\n", "        assert paceline.mean(steps.made) == steps.made\n        loss.backward()\n"
+EXCHANGES = edited(
+    SCRIPT,
+    {"        loss.backward()\n": "        assert paceline.mean(steps.made) == steps.made\n        loss.backward()\n"},
 )
-NOT_FINITE = SCRIPT.replace(
-    "        loss.backward()\n", "        (loss * (float('nan') if steps.made == 9 else 1)).backward()\n"
+NOT_FINITE = edited(
+    SCRIPT, {"        loss.backward()\n": "        (loss * (float('nan') if steps.made == 9 else 1)).backward()\n"}
 )
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, eventually
+from tests.support.script_edits import edited
 from tests.support.trainer.min_replicas import (
     WAIT_WHILE_HELD,
     hold_replacements,
@@ -70,9 +71,11 @@ def kill(runner: int, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_skipped_batch_does_not_block_rejoining(tmp_path: Path) -> None:
-    skips_step = SCRIPT.replace(
-        "    for which, x in loader:\n",
-        "    for number, (which, x) in enumerate(loader):\n        if number == 4: continue\n",
+    skips_step = edited(
+        SCRIPT,
+        {
+            "    for which, x in loader:\n": "    for number, (which, x) in enumerate(loader):\n        if number == 4: continue\n"
+        },
     )
     assert skips_step != SCRIPT
     outcome = run(tmp_path, 1, 2, script=skips_step)
@@ -92,7 +95,7 @@ for epoch in range(1000):"""
 @pytest.mark.slow
 @pytest.mark.sweep
 def test_ring_waits_when_the_script_prefetches(tmp_path: Path) -> None:
-    fetches = SCRIPT.replace("\nfor epoch in range(1000):", AHEAD).replace("in loader:", "in ahead(loader):")
+    fetches = edited(SCRIPT, {"\nfor epoch in range(1000):": AHEAD, "in loader:": "in ahead(loader):"})
     assert "ahead(loader)" in fetches
     assert_ring_waits(tmp_path, fetches)
     each_sample_once(tmp_path)
@@ -120,7 +123,7 @@ def cut_off():
 @pytest.mark.sweep
 def test_partitioned_worker_exits_and_is_replaced_alone(tmp_path: Path) -> None:
     first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
-    cut = SCRIPT.replace(STEPPED, f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n")
+    cut = edited(SCRIPT, {STEPPED: f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n"})
     runner = started(tmp_path, asked(), CUT_OFF + cut)
     eventually(lambda: "rejoined at step" in output(tmp_path))
     finish_soon(tmp_path)
@@ -294,11 +297,12 @@ def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, rejoins: bool
 
 
 # Each step reduces twice, and each epoch ends with a loader that no worker has read before.
-EXTRA_REDUCTIONS_AND_LOADERS = SCRIPT.replace(
-    "        loss.backward()\n", "        model(which, x).backward()\n        loss.backward()\n"
-).replace(
-    "    if os.path.exists",
-    "    for _ in paceline.shard(torch.utils.data.DataLoader(torch.arange(epoch + 9), 4)): pass\n    if os.path.exists",
+EXTRA_REDUCTIONS_AND_LOADERS = edited(
+    SCRIPT,
+    {
+        "        loss.backward()\n": "        model(which, x).backward()\n        loss.backward()\n",
+        "    if os.path.exists": "    for _ in paceline.shard(torch.utils.data.DataLoader(torch.arange(epoch + 9), 4)): pass\n    if os.path.exists",
+    },
 )
 
 
@@ -311,7 +315,7 @@ def test_ring_shrinks_with_extra_reductions_and_loaders(tmp_path: Path) -> None:
     each_sample_once(tmp_path)
 
 
-RANK_0_PEEKS = SCRIPT.replace("for epoch in", "if paceline.rank() == 0: next(iter(loader))\nfor epoch in")
+RANK_0_PEEKS = edited(SCRIPT, {"for epoch in": "if paceline.rank() == 0: next(iter(loader))\nfor epoch in"})
 
 
 @pytest.mark.slow
@@ -323,8 +327,8 @@ def test_ring_shrinks_when_rank_0_peeks_at_data(tmp_path: Path) -> None:
     each_sample_once(tmp_path)
 
 
-MEANS = SCRIPT.replace(
-    "    if os.path.exists", "    assert paceline.mean(float(epoch)) == epoch\n    if os.path.exists"
+MEANS = edited(
+    SCRIPT, {"    if os.path.exists": "    assert paceline.mean(float(epoch)) == epoch\n    if os.path.exists"}
 )
 
 

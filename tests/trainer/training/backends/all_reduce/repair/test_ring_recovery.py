@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, Reference, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.lost_coordinator import restarts
 from tests.support.trainer.restarts import KEPT, ended, started
 
@@ -110,9 +111,11 @@ def test_losing_all_workers_restarts_all_and_losing_one_more_does_not(tmp_path: 
     assert [alone for _, alone in restarts(outcome)].count(False) == 1, "when all were lost"
 
 
-DIES_DURING_REJOIN = SCRIPT.replace(
-    "optimizer = torch.optim",
-    """
+DIES_DURING_REJOIN = edited(
+    SCRIPT,
+    {
+        "optimizer = torch.optim": (
+            """
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 ask, calls = RendezvousStore._ask, 0
 def asks(self, value):
@@ -126,8 +129,10 @@ def asks(self, value):
             os.kill(os.getpid(), 9)
     return answer
 RendezvousStore._ask = asks
-optimizer = torch.optim""",
-    1,
+optimizer = torch.optim"""
+        )
+    },
+    count=1,
 )
 
 
@@ -139,9 +144,11 @@ def test_ring_recovers_from_death_during_rejoin(tmp_path: Path, sha: str, calls:
     assert restarts(outcome) == [("worker-1", True)] * 2
 
 
-PEER_DIES_DURING_REJOIN = SCRIPT.replace(
-    "optimizer = torch.optim",
-    """
+PEER_DIES_DURING_REJOIN = edited(
+    SCRIPT,
+    {
+        "optimizer = torch.optim": (
+            """
 from paceline.training.backends.all_reduce import process_group
 seen, ordinal = os.environ["SEEN"], os.environ["PACELINE_ORDINAL"]
 open(f"{seen}-pid-{ordinal}", "w").write(str(os.getpid()))
@@ -153,8 +160,10 @@ def joins(self, *given, does=getattr(kind, name), **named):
         os.kill(int(open(seen + "-pid-2").read()), 9)
     return does(self, *given, **named)
 setattr(kind, name, joins)
-optimizer = torch.optim""",
-    1,
+optimizer = torch.optim"""
+        )
+    },
+    count=1,
 )
 
 
@@ -166,10 +175,13 @@ def test_replacement_survives_peer_death_during_rejoin(tmp_path: Path, sha: str,
     assert restarts(outcome) == [("worker-1", True), ("worker-2", True)]
 
 
-REDUCES_ITSELF = SCRIPT.replace(
-    '        happens("forward")\n', '        torch.distributed.all_reduce(loss.detach().clone()); happens("forward")\n'
+REDUCES_ITSELF = edited(
+    SCRIPT,
+    {
+        '        happens("forward")\n': '        torch.distributed.all_reduce(loss.detach().clone()); happens("forward")\n'
+    },
 )
-CHANGES_A_LARGE_BUFFER = SCRIPT.replace("steps.made += 1\n", "steps.made += 1; model.large += x.mean()\n")
+CHANGES_A_LARGE_BUFFER = edited(SCRIPT, {"steps.made += 1\n": "steps.made += 1; model.large += x.mean()\n"})
 
 
 @pytest.mark.parametrize("script", [REDUCES_ITSELF, CHANGES_A_LARGE_BUFFER], ids=["reduces itself", "large buffer"])
@@ -182,9 +194,13 @@ def test_unreplayable_script_resumes_from_checkpoint(tmp_path: Path, script: str
 
 
 SCHEDULE = "torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))"
-FORGETS_THE_SCHEDULE = SCRIPT.replace(
-    "paceline.state(steps=steps)\n", f"paceline.state(steps=steps); schedule = {SCHEDULE}\n"
-).replace('        happens("stepped")\n', '        schedule.step(); happens("stepped")\n')
+FORGETS_THE_SCHEDULE = edited(
+    SCRIPT,
+    {
+        "paceline.state(steps=steps)\n": f"paceline.state(steps=steps); schedule = {SCHEDULE}\n",
+        '        happens("stepped")\n': '        schedule.step(); happens("stepped")\n',
+    },
+)
 
 
 @pytest.mark.sweep
@@ -194,13 +210,17 @@ def test_unregistered_scheduler_forces_a_full_restart(tmp_path: Path) -> None:
     assert "paceline.state(scheduler=scheduler)" in outcome.output
 
 
-REDUCES_LATER = SCRIPT.replace(
-    '        happens("forward")\n',
-    """        if epoch == 3:
+REDUCES_LATER = edited(
+    SCRIPT,
+    {
+        ('        happens("forward")\n'): (
+            """        if epoch == 3:
             own = torch.tensor(float(paceline.rank()))
             torch.distributed.all_reduce(own)
             assert own == 3
-""",
+"""
+        )
+    },
 )
 
 
@@ -213,12 +233,18 @@ def test_rebuilt_ring_serves_the_scripts_all_reduce(tmp_path: Path, sha: str) ->
 
 
 def test_worker_that_exits_early_is_named(tmp_path: Path) -> None:
-    script = SCRIPT.replace(
-        "        steps.made += 1\n",
-        "        if paceline.rank() == 2 and steps.made == 7: break\n        steps.made += 1\n",
+    script = edited(
+        SCRIPT,
+        {
+            "        steps.made += 1\n": "        if paceline.rank() == 2 and steps.made == 7: break\n        steps.made += 1\n"
+        },
     )
-    script = script.replace("for epoch in range(4):", "for epoch in range(1 if paceline.rank() == 2 else 2):").replace(
-        "batch_size=10", "batch_size=5"
+    script = edited(
+        script,
+        {
+            "for epoch in range(4):": "for epoch in range(1 if paceline.rank() == 2 else 2):",
+            "batch_size=10": "batch_size=5",
+        },
     )
     training = manifest(["python", "train.py"], "AllReduce", workers=WORKERS, checkpoint={"everySteps": 100})
     training["spec"]["runPolicy"]["backoffLimit"] = 0
@@ -228,8 +254,8 @@ def test_worker_that_exits_early_is_named(tmp_path: Path) -> None:
 
 
 def test_streaming_ring_recovers_with_the_same_weights(tmp_path: Path) -> None:
-    large = SCRIPT.replace("nn.Linear(16, 1))", "nn.Linear(16, 400), nn.Linear(400, 400), nn.Linear(400, 1))")
-    large = large.replace("range(4)", "range(2)").replace("lr=0.01", "lr=0.001")
+    large = edited(SCRIPT, {"nn.Linear(16, 1))": "nn.Linear(16, 400), nn.Linear(400, 400), nn.Linear(400, 1))"})
+    large = edited(large, {"range(4)": "range(2)", "lr=0.01": "lr=0.001"})
     outcome = run(tmp_path / "killed", large, DIES="0 backward 9,1 stepped 9")
     assert sorted(restarts(outcome)) == [("worker-0", True), ("worker-1", True)]
     assert outcome.result["weights_sha256"] == run(tmp_path / "undisturbed", large).result["weights_sha256"]

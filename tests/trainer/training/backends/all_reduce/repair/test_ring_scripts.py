@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import Outcome, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.restarts import KEPT, ended, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.scalable]
@@ -57,7 +58,7 @@ STEP = "optimizer.zero_grad(); mse(model(x), y).backward(); dies('backward', ste
 
 def script(body: str, setup: str = ADAM, loop: str = LOOP) -> str:
     lines = body.strip().splitlines()
-    return BASE + setup + loop.replace("BODY", "\n        ".join(lines))
+    return BASE + setup + edited(loop, {"BODY": "\n        ".join(lines)})
 
 
 SCRIPTS = {  # script, where it dies, whether all begin again

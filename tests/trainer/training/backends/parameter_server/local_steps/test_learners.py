@@ -11,6 +11,7 @@ import torch
 
 from paceline.training.model import state_values
 from tests.support.runs import Run, command, environment, manifest, write
+from tests.support.script_edits import edited
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
 from tests.support.trainer.restarts import ended, started
 
@@ -51,7 +52,7 @@ def test_lost_learner_restarts_while_others_continue(tmp_path: Path, victim: int
     # A kill from outside could come between a batch's exchange and its line in the file `seen`.
     is_due = f"(seen, paceline.rank()) == (35, {victim}) and not os.path.exists('killed')"
     kill = f"if {is_due}: os.mkdir('killed'); os.kill(os.getpid(), 9)\n        time.sleep"
-    runner = started(tmp_path, document, shared(4800, 1 if saves else 100).replace("time.sleep", kill))
+    runner = started(tmp_path, document, edited(shared(4800, 1 if saves else 100), {"time.sleep": kill}))
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [
@@ -72,7 +73,7 @@ def test_resume_with_different_learner_size_loses_no_sample(
     tmp_path: Path, before: tuple[int, int], after: tuple[int, int]
 ) -> None:
     resume, used = list[str](), Counter[str]()
-    script = shared(1600).replace("sleep(0.02", "sleep(0.02 + 0.01 * (paceline.rank() // 2)")
+    script = edited(shared(1600), {"sleep(0.02": "sleep(0.02 + 0.01 * (paceline.rank() // 2)"})
     for number, (replicas, processes) in enumerate((before, after)):
         where = tmp_path / str(number)
         where.mkdir()
@@ -104,7 +105,7 @@ def test_resume_with_different_learner_size_loses_no_sample(
 
 
 def test_error_in_one_learner_process_fails_run(run: Run) -> None:
-    script = shared(2400).replace("loss.backward()", "loss.backward(); 1 / (seen != 15 or paceline.rank() != 3)")
+    script = edited(shared(2400), {"loss.backward()": "loss.backward(); 1 / (seen != 15 or paceline.rank() != 3)"})
     outcome = run(script, workers=2, processes=2, parameterServer=local(steps=10, quorum=1))
     assert outcome.code == 1, outcome.output
     assert outcome.result["error"]["message"] == "ZeroDivisionError: division by zero", outcome.output

@@ -12,6 +12,7 @@ from paceline.training.backends.parameter_server.local_steps import rounds
 from paceline.training.checkpoint.snapshot import WorkerSnapshot, merge
 from paceline.training.model import state_values
 from tests.support.runs import Run
+from tests.support.script_edits import edited
 from tests.support.trainer.local_steps import local, weights
 
 SCRIPT = """
@@ -51,7 +52,7 @@ def test_resume_is_exact_and_ends_with_merged_model(run: Run, tmp_path: Path, se
 @pytest.mark.sweep
 def test_resume_with_more_workers_keeps_optimizer_state(run: Run) -> None:
     spec = {"parameterServer": local(steps=5), "checkpoint": {"everySteps": 1, "keep": 10}}
-    script = SCRIPT.replace("paceline.epochs(batches, 2)", "range(2)")
+    script = edited(SCRIPT, {"paceline.epochs(batches, 2)": "range(2)"})
     whole = run(script, **spec)
     assert "ended with 2 unmerged steps" in whole.output
     resumed = run(script, "--resume", str(min((whole.folder / "checkpoints").glob("step-*"))), workers=3, **spec)

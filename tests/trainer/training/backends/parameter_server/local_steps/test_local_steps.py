@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 from paceline.base._torch.optimizer_hooks import on_step
 from paceline_core.lifecycle.timeouts import Timeouts
 from tests.support.runs import Run, manifest
+from tests.support.script_edits import edited
 from tests.support.trainer.local_steps import EXACT, local, shared, weights
 from tests.support.trainer.preemption import resume_from_hint, terminated_run
 from tests.support.trainer.restarts import ended, started
@@ -88,7 +89,7 @@ def kill_mid_round():
 
 @pytest.mark.parametrize("overlap", [0, 2])
 def test_single_worker_matches_reference_diloco_loop(run: Run, tmp_path: Path, overlap: int) -> None:
-    script = TRAINED.replace("STEPS", "23") + ALONE.replace("OVERLAP", str(overlap)) + PART
+    script = edited(TRAINED, {"STEPS": "23"}) + edited(ALONE, {"OVERLAP": str(overlap)}) + PART
     outer = {"learningRate": 0.7, "momentum": 0.9}
     outcome = run(script, workers=1, parameterServer=local(steps=5, outer=outer, overlapSteps=overlap))
     found, expected = weights(outcome), load_file(tmp_path / "alone.safetensors")
@@ -104,7 +105,7 @@ def test_one_local_sgd_step_matches_synchronous(run: Run) -> None:
     assert weights(merged).keys() == weights(expected).keys()
     assert merged.result["weights_sha256"] == expected.result["weights_sha256"]
     assert merged.result["version"] == expected.result["version"] == 40
-    rounded = EXACT.replace("/ 4)", "/ 3)").replace("0.125", "0.01")
+    rounded = edited(EXACT, {"/ 4)": "/ 3)", "0.125": "0.01"})
     merged, expected = run(rounded, parameterServer=plain), run(rounded, servers=2)
     for name, tensor in weights(expected).items():
         torch.testing.assert_close(weights(merged)[name], tensor, rtol=0, atol=1e-5)
@@ -143,7 +144,7 @@ def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path) -> None:
     document = manifest(
         ["python", "train.py"], workers=3, parameterServer=local(steps=10, quorum=2), checkpoint={"everySteps": 1000}
     )
-    script = shared(3600, 1).replace("file=file)\n", "file=file)\n        kill_mid_round()\n")
+    script = edited(shared(3600, 1), {"file=file)\n": "file=file)\n        kill_mid_round()\n"})
     outcome = ended(started(tmp_path, document, KILL_MID_ROUND + script), tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-0", True)]
@@ -157,8 +158,8 @@ def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path) -> None:
 
 
 def test_nonfinite_round_is_dropped_and_worker_continues(run: Run) -> None:
-    script = shared(1800).replace("loss.backward()", "(loss * (float('nan') if seen == 15 else 1)).backward()")
-    script = script.replace("seen == 15", "seen == 15 and paceline.rank() == 1")
+    script = edited(shared(1800), {"loss.backward()": "(loss * (float('nan') if seen == 15 else 1)).backward()"})
+    script = edited(script, {"seen == 15": "seen == 15 and paceline.rank() == 1"})
     outcome = run(script, workers=3, parameterServer=local(steps=10))
     assert all(bool(torch.isfinite(tensor).all()) for tensor in weights(outcome).values())
     assert [w["rejected_by_reason"] for w in outcome.result["workers"]] == [{}, {"nonfinite": 1}, {}]
@@ -242,13 +243,13 @@ LAST
 @pytest.mark.parametrize("steps", [5, 7])
 @pytest.mark.sweep_except("7")
 def test_weights_set_by_script_are_kept_exactly(run: Run, steps: int) -> None:
-    outcome = run(SETS.replace("LAST", ""), parameterServer=local(steps=steps))
+    outcome = run(edited(SETS, {"LAST": ""}), parameterServer=local(steps=steps))
     found = weights(outcome)
     assert torch.equal(found["0.weight"], torch.full((8, 4), 2.0)), "it is frozen, and stays what it was set to"
     assert outcome.result["version"] == 3
     assert float(found["1.bias"].max()) < 2.0
     ended = run(
-        SETS.replace("LAST", "model.load_state_dict({k: 0 * v for k, v in best.items()})"),
+        edited(SETS, {"LAST": "model.load_state_dict({k: 0 * v for k, v in best.items()})"}),
         parameterServer=local(steps=steps),
     )
     assert not any(bool(tensor.any()) for tensor in weights(ended).values()), "best weights that are loaded at the end"
@@ -268,7 +269,7 @@ print("measured", sum(len(x) for x, y in paceline.shard(test)), flush=True)
 
 
 def test_second_optimizer_is_refused(run: Run) -> None:
-    two = SETS.replace("LAST", "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))")
+    two = edited(SETS, {"LAST": "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))"})
     outcome = run(two, parameterServer=local())
     assert outcome.code == 1
     assert "LocalSteps supports only one optimizer" in outcome.result["error"]["message"]
@@ -290,7 +291,7 @@ kept = copy.deepcopy(model.state_dict())
 model.load_state_dict({k: 0 * v for k, v in kept.items()})
 model.load_state_dict(kept)
 """
-    outcomes = [run(SETS.replace("LAST", last), parameterServer=local(steps=4)) for last in ("", swaps)]
+    outcomes = [run(edited(SETS, {"LAST": last}), parameterServer=local(steps=4)) for last in ("", swaps)]
     first, second = map(weights, outcomes)
     assert all(torch.equal(first[name], second[name]) for name in first)
     assert outcomes[0].result["version"] == outcomes[1].result["version"]
