@@ -44,8 +44,8 @@ def test_every_page_with_commands_has_a_test() -> None:
     """The tests are below, in tests/cluster/test_documented_commands.py and in tests/test_packaging.py."""
     here = {"README", "tutorial", "stragglers", "monitoring"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
-    examples.add("gpus")  # In tests/trainer/doctor.
-    examples.add("observe")  # In tests/trainer/observe.
+    examples.add("gpus")  # In tests/trainer/cli/doctor.
+    examples.add("observe")  # In tests/trainer/diagnosis/observe.
     on_cluster = {
         "kubernetes",
         "operations",

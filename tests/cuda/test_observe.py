@@ -4,9 +4,9 @@ import json
 import sys
 
 import pytest
-from paceline.diagnosis.probe.telemetry import FLOAT32, UNPINNED
 
-from paceline.diagnosis.observe.rank_logs import DECODER
+from paceline.diagnosis.observe.log_reader import DECODER
+from paceline.diagnosis.probe.probe import FLOAT32, UNPINNED
 from tests.cuda.jobs import OBSERVE, assert_same_weights, free_port, python, start, torchrun
 from tests.cuda.test_mock import MOCK_ONLY
 
@@ -78,7 +78,7 @@ def test_float32_and_unpinned_batches_are_noted(tmp_path, is_tuned):
     assert (job.code, "stopped measuring" in job.output) == (0, False), job.output
     records = DECODER.decode_lines(next(tmp_path.rglob("rank-*.jsonl")).read_bytes())
     expected = (FLOAT32, UNPINNED) if "has TF32: True" in job.output else (UNPINNED,)
-    assert [record.worker.notes for record in records if record.worker][-1] == (() if is_tuned else expected)
+    assert [record.facts.notes for record in records if record.facts][-1] == (() if is_tuned else expected)
 
 
 # The GPU needs 0.2 s for a step's products. With `item`, the host sleeps only after them.

@@ -21,6 +21,11 @@ class Mode:
     knobs: Knobs
     ring: bool = False  # Workers average gradients among themselves.
 
+    @property
+    def topology(self) -> Topology:
+        """Return the topology that has this mode."""
+        return Topology(self.name) if self.ring else Topology.PARAMETER_SERVER
+
 
 MODES: Mapping[str, Mode] = {name: Mode(name, ParameterServer(strategy=name).knobs(WORKERS)) for name in STRATEGIES} | {
     str(topology): Mode(str(topology), RING, ring=True) for topology in Topology if is_ring(topology)

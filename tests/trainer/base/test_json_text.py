@@ -36,7 +36,7 @@ REFUSES_NAN = {
     "training/model/state_values.py",
 }  # which has a spelling of its own for it
 HASHED = {"training/checkpoint/commit.py"}  # a specification, which is finite
-WITHOUT_FLOATS = {"launch/volume_files.py"}  # Names, sizes and steps.
+WITHOUT_FLOATS = {"launch/volume_files.py", "diagnosis/probe/loader_samples.py"}  # Names, sizes, steps and lines.
 NOT_FINITE = [math.nan, math.inf, -math.inf]
 
 
@@ -77,7 +77,7 @@ def test_all_json_outputs_replace_nonfinite_numbers(
     web.server_close()
     assert page == with_losses(None)
     status_answer.read(page, "here")
-    failure.write_summary(Result.from_json({"loss": value, "reported": {"a": value}}, str(tmp_path / "log")))
+    failure.write_summary({"loss": value, "reported": {"a": value}}, str(tmp_path / "log"))
     assert strictly((tmp_path / "log").read_text()) == {"summary": {"loss": None, "reported": {"a": None}}}
     trace = ProcessTrace("worker-0", 0.0, offset=value)
     trace.write(str(tmp_path))

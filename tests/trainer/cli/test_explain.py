@@ -12,7 +12,7 @@ from tests.support.run_builders import a_row, a_run, write_steps
 
 def test_throughput_is_estimated_from_the_recorded_steps(tmp_path: Path, capsys: Any) -> None:
     folder = a_run(tmp_path / "run").folder
-    waits = (0.0, 0.2, 0.2, 0.2)  # Worker 0 works for 250 ms in each step, and the others for 50 ms.
+    waits = (0.001, 0.2, 0.2, 0.2)  # Worker 0 works for 250 ms in each step, and the others for 50 ms.
     write_steps(folder, [a_row(worker, step, wait, 0.25) for step in range(1, 41) for worker, wait in enumerate(waits)])
     assert cli.main(["explain", str(folder)]) == 0
     output = capsys.readouterr().out

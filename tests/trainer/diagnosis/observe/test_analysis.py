@@ -65,7 +65,7 @@ def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys
     assert not (tmp_path / "result.json").exists()
     write_ranks(tmp_path, FIRST, [0, 1], 2, previous=1)
     result = analysis(tmp_path).finish(0).to_json()
-    assert (result["observed_attempt"], result["version"], result["findings"]) == (2, 30, [])
+    assert (result["observed_attempt"], result["version"], result["findings"]) == (2, 30, ())
     assert top(tmp_path / f"attempts/1/analysis-{SECOND}", capsys)["phase"] == "Failed"
 
 

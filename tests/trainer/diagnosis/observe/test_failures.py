@@ -16,7 +16,7 @@ from paceline.diagnosis.observe.rank_logs import Record
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.failures.states import ProcessEnd
 from tests.support.observed_jobs import TORCHRUN, record, result, script, start, write_ranks
-from tests.trainer.observe.test_analysis import FIRST, SECOND, analysis, top
+from tests.trainer.diagnosis.observe.test_analysis import FIRST, SECOND, analysis, top
 
 LOST = Record(is_last=True, end=ProcessEnd(1, "RuntimeError", is_victim=True))
 

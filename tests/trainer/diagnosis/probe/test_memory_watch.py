@@ -2,12 +2,12 @@
 
 import mmap
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from msgspec.structs import replace
 from prometheus_client import generate_latest
 
 from paceline.base import cgroups
@@ -82,7 +82,6 @@ def test_workers_that_leak_together_get_one_warning_and_one_series(caplog: pytes
 
 def test_observed_rank_keeps_its_memory_after_it_has_died(tmp_path: Path) -> None:
     _, writer = write_ranks(tmp_path, "a" * 8, [0, 1], 2, ends=False)
-    writer.append([replace(record(1, [31]), worker=LEAKING)])
+    writer.append([replace(record(1, [31]), facts=LEAKING)])
     result = Analysis(Settings(str(tmp_path), "a" * 8, "job", 300)).finish(137).to_json()
-    assert result is not None
     assert [worker["memory"] and worker["memory"]["process"] for worker in result["workers"]] == [None, 5000]

@@ -8,7 +8,7 @@ from paceline_core.errors import SpecError
 from paceline_core.knobs import Knobs
 from paceline_core.lifecycle.launch import Launch
 from paceline_core.reporting import metric_series
-from paceline_core.spec import MAX_WORKERS, Level, Topology
+from paceline_core.spec import MAX_WORKERS, Level
 
 
 @dataclass(frozen=True)
@@ -17,7 +17,6 @@ class Job:
 
     name: str
     world_size: int
-    topology: Topology
     mode: str
     knobs: Knobs
     level: Level
@@ -31,7 +30,6 @@ class Job:
         return cls(
             name=launch.training,
             world_size=spec.world_size,
-            topology=spec.topology,
             mode=spec.mode,
             knobs=spec.knobs,
             level=metric_series.level(spec),
@@ -44,9 +42,8 @@ class Job:
         """Describe ranks that step together, or else independently. Raises SpecError if there are too many."""
         if world_size > MAX_WORKERS:
             raise SpecError([f"{name}: has {world_size:,} ranks, and at most {MAX_WORKERS:,} can be analyzed"])
-        topology = Topology.PARAMETER_SERVER if is_independent else Topology.ALL_REDUCE
-        mode = modes.mode(modes.INDEPENDENT if is_independent else topology)
-        return cls(name, world_size, topology, mode.name, mode.knobs, metric_series.fitting_level(world_size), started)
+        mode = modes.mode(modes.INDEPENDENT if is_independent else modes.WITHOUT_SERVERS)
+        return cls(name, world_size, mode.name, mode.knobs, metric_series.fitting_level(world_size), started)
 
     @property
     def is_ring(self) -> bool:

@@ -20,6 +20,7 @@ from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, new_
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core import modes
 from paceline_core.diagnosis.attribution import Lags, Round, Tally, by_arrival, by_wait
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.reporting.finiteness import NONFINITE
@@ -188,7 +189,7 @@ class TrainingStatistics:
         """Return /status with its measured fields. Updates wait only while a few workers are copied."""
         ranks = range(len(self.workers))
         job = self._job
-        status = Status(workers=(), training=job.name, topology=str(job.topology), strategy=job.mode)
+        status = Status(workers=(), training=job.name, topology=str(modes.mode(job.mode).topology), strategy=job.mode)
         with self._lock:
             status.version = self.version
             status.applied_updates = self.applied_updates

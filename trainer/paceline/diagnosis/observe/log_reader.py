@@ -8,7 +8,8 @@ import msgspec
 
 from paceline.base.files import bounded_reading
 from paceline.diagnosis.analysis.received_facts import received_facts
-from paceline.diagnosis.observe.rank_logs import RECORD_BYTES, SEGMENT_BYTES, LogName, Record
+from paceline.diagnosis.observe import rank_logs
+from paceline.diagnosis.observe.rank_logs import LogName, Record
 from paceline_core.errors import ProtocolError, SpecError
 
 READ_BYTES = 32 << 10  # From one log at a time, so that no rank gets far ahead of the others in the analysis.
@@ -34,8 +35,8 @@ class LogReader:
 
     def read(self, oldest: int) -> list[Record]:
         """Return the next records. `oldest` is the oldest remaining segment. Raises SpecError or OSError."""
-        if self._offset >= SEGMENT_BYTES or self._segment < oldest:
-            self.has_skipped |= self._offset < SEGMENT_BYTES or self._segment + 1 < oldest
+        if self._offset >= rank_logs.SEGMENT_BYTES or self._segment < oldest:
+            self.has_skipped |= self._offset < rank_logs.SEGMENT_BYTES or self._segment + 1 < oldest
             self._segment = max(self._segment + 1, oldest)
             self._offset = 0
         self.has_more = False
@@ -46,12 +47,12 @@ class LogReader:
             if os.fstat(file.fileno()).st_size < self._offset:
                 raise SpecError([f"{self.path}: has been truncated"])
             file.seek(self._offset)
-            data = file.read(READ_BYTES) + file.readline(RECORD_BYTES)
+            data = file.read(READ_BYTES) + file.readline(rank_logs.RECORD_BYTES)
         # NFS shows zeros in place of data that has not arrived yet.
         whole = data[: data.partition(b"\0")[0].rfind(b"\n") + 1]
         self.is_cut = len(whole) < len(data)
         self._offset += len(whole)
-        self.has_more = len(whole) >= READ_BYTES or self._offset >= SEGMENT_BYTES
+        self.has_more = len(whole) >= READ_BYTES or self._offset >= rank_logs.SEGMENT_BYTES
         try:
             return [checked(record) for record in DECODER.decode_lines(whole)]
         except (ValueError, ProtocolError, msgspec.DecodeError) as error:
