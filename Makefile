@@ -14,11 +14,17 @@ PINS = $(addprefix --constraint ,$(CONSTRAINTS))
 LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or test_device_ or death_during_rejoin
 # These rows need an Adagrad that creates its state lazily, and Lightning's WeightAveraging.
 LOWEST_LACKS += or accelerate-fsdp2 or lightning-servers
-# More pytest processes than cores, because a training spends much of its time waiting.
-JOBS ?= 5
+# Each pytest process runs one training at a time, and a training has several processes and real timeouts. So there is one
+# for each CPU, and one more to use the time in which a training waits.
+JOBS ?= $(shell echo $$(($$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)))
 PARALLEL := -n $(JOBS) --dist worksteal
 LOCAL := not cluster and not cuda
-# The files with exclusive tests. Collecting all others for them would take half a minute.
+# The slow tests that `make test` includes are marked `main`; see tests/support/promises.py.
+TRAININGS := $(LOCAL) and not sweep and slow and not main
+# A target replaces its own earlier log of CPU time, which `make cpu-time` reads.
+CPU_LOG = build/cpu/$@
+# The files with such tests. Collecting all others for them would take half a minute.
+SLOW = $(shell grep -rl --include='test_*.py' 'mark\.slow' tests --exclude-dir=cluster)
 EXCLUSIVE = $(shell grep -rlw --include='test_*.py' exclusive tests)
 # Python's container images set this. Without cached bytecode, every pytest process compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -27,15 +33,13 @@ SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS
 	PACELINE_HISTORIES=10000 PACELINE_WALKS=200 PYTEST_ADDOPTS=--timeout=7200
 SWEEP = export PACELINE_SEED=$${PACELINE_SEED:-$$(date +%s)} $(SWEEP_SIZES); echo "PACELINE_SEED=$$PACELINE_SEED"
 
-.PHONY: screenshots screenshots-pages screenshots-dashboards site help run test test-cuda test-cluster unit-tests check lint sweep sweep-local sweep-cuda sweep-cluster test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
+.PHONY: test-trainings cpu-time screenshots screenshots-pages screenshots-dashboards site help run test test-cuda test-cluster unit-tests check lint sweep sweep-local sweep-cuda sweep-cluster test-lowest bench bench-operator docs crd release images tools cluster cluster-down pins format clean
 
 help: ## list the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 24
 
 $(READY): EXTRAS := dev
 $(VENV)/.runnable: EXTRAS := trainer,examples
-# Pods cannot write bytecode, so it is compiled at once, except for the many files that are hardly ever imported.
-UNUSED := site-packages/.*(/tests|testing/_internal|transformers/models)/
 # uv downloads and unpacks in parallel. It does not read pip's configuration, so pip takes over if it fails.
 $(READY) $(VENV)/.runnable: pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -45,7 +49,7 @@ $(READY) $(VENV)/.runnable: pyproject.toml
 	@{ $(BIN)/pip install --quiet --disable-pip-version-check $(PINS) uv && \
 		$(BIN)/uv pip install --python $(VENV) $(PINS) -e '.[$(EXTRAS)]'; } || \
 		$(BIN)/pip install --disable-pip-version-check $(PINS) -e '.[$(EXTRAS)]'
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNUSED)' $(VENV)/lib || true # A few files are for another Python.
+	@$(BIN)/python -c 'import paceline.training.worker.training, sklearn.datasets' # Or each worker would compile them.
 	@touch $@
 
 run: $(RUNNABLE) ## train the digits example: 2 servers, 4 workers
@@ -64,15 +68,24 @@ check: $(READY) ## lint and the unit tests
 unit-tests: $(READY)
 	@$(BIN)/pytest -m "not slow and not cluster and not sweep and not exclusive" $(PARALLEL) tests/core tests/operator tests/trainer
 
-test: $(READY) ## every test that needs no root, outside server or CUDA, except the sweep's
-	@failed=0; $(BIN)/pytest -m "$(LOCAL) and not sweep and not exclusive" $(PARALLEL) --durations 10 || failed=1; \
-		$(BIN)/pytest -m "$(LOCAL) and not sweep and exclusive" $(EXCLUSIVE) || failed=1; exit $$failed
+test: $(READY) ## the fast tests, and one training for each topology and main promise
+	@rm -rf $(CPU_LOG)
+	@$(BIN)/pytest -m "$(LOCAL) and not sweep and (not slow or main)" $(PARALLEL) --cpu-log=$(CPU_LOG)
+
+test-trainings: $(READY) ## the other tests that need no root, outside server or CUDA, except the sweep's
+	@rm -rf $(CPU_LOG)
+	@failed=0; $(BIN)/pytest -m "$(TRAININGS) and not exclusive" $(PARALLEL) --cpu-log=$(CPU_LOG) $(SLOW) || failed=1; \
+		$(BIN)/pytest -m "$(TRAININGS) and exclusive" --cpu-log=$(CPU_LOG) $(EXCLUSIVE) || failed=1; exit $$failed
 
 test-cuda: $(READY) ## ordinary CUDA scripts against their controls, on this machine's GPUs or else on a mock (needs g++)
-	@$(BIN)/python -m tests.cuda $(BIN)/pytest -m "not sweep" -n 2 --dist worksteal tests/cuda
+	@rm -rf $(CPU_LOG)
+	@$(BIN)/python -m tests.cuda $(BIN)/pytest -m "not sweep" -n 2 --dist worksteal --cpu-log=$(CPU_LOG) tests/cuda
 
 test-cluster: $(READY) ## the tests with a real cluster, Prometheus, a browser and S3, which it installs (needs root)
 	@tests/cluster/run
+
+cpu-time: $(READY) ## the CPU time of the latest test runs, beside the budget in tests/cpu_budget.toml
+	@$(BIN)/python -m tests.support.cpu_budget
 
 lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/ruff format --check .
@@ -107,14 +120,14 @@ sweep-cluster: $(READY) ## the sweep's tests with a real cluster (needs root)
 
 # The overrides are needed because the Kubernetes client and twine ask for newer versions than the trainer does.
 test-lowest: LOWEST := build/lowest-versions.txt
-test-lowest: ## `make test` on the lowest versions that pyproject.toml admits, in an environment of its own
+test-lowest: ## `make test test-trainings` on the lowest versions that pyproject.toml admits, in an environment of its own
 	@mkdir -p build
 	@sed -n '/^dependencies/,/^dev = /p' pyproject.toml | grep -oE '[a-z0-9-]+>=[0-9.]+' | sed 's/>=/==/' | sort -u >$(LOWEST)
 	@printf '%s\n' numpy==1.26.4 'pyarrow<23' >>$(LOWEST) # Later pyarrow can fail to import with NumPy 1.
 	@grep -E '^(pydantic|pyyaml|rich)=' $(LOWEST) >build/lowest-overrides.txt
 	@UV_OVERRIDE=build/lowest-overrides.txt \
 		$(MAKE) --no-print-directory build/venv-lowest/.ready VENV=build/venv-lowest CONSTRAINTS=$(LOWEST)
-	@PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -k 'not ($(LOWEST_LACKS))'" $(MAKE) --no-print-directory test VENV=build/venv-lowest
+	@PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -k 'not ($(LOWEST_LACKS))'" $(MAKE) --no-print-directory --keep-going test test-trainings VENV=build/venv-lowest
 
 bench: $(READY) ## measure against baselines; writes build/benchmarks/ (needs iperf3 for one of them)
 	@$(BIN)/python -m benchmarks

@@ -20,5 +20,6 @@ def test_files_of_promised_tests_exist():
     assert [name for name in promised_tests() if not (TESTS / name.partition("::")[0]).is_file()] == []
 
 
-def test_ci_runs_both_suites():
-    assert {"timed test", "timed test-cluster"} <= set((TESTS.parent / ".ci/run").read_text().splitlines())
+def test_ci_runs_every_suite():
+    targets = {"test", "test-trainings", "test-cuda", "test-cluster"}
+    assert {f"timed {target}" for target in targets} <= set((TESTS.parent / ".ci/run").read_text().splitlines())

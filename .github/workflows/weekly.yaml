@@ -19,7 +19,7 @@ jobs:
       matrix:
         include:
           - target: test-lowest
-          - {target: test CONSTRAINTS=, python: "3.13"}
+          - {target: test test-trainings CONSTRAINTS=, python: "3.13"}
           - {target: sweep-local, part: tests/compatibility}
           - {target: sweep-local, part: tests/trainer/training/backends}
           - {target: sweep-local, part: tests/trainer --ignore=tests/trainer/training/backends}

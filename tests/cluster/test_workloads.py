@@ -5,13 +5,19 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.cluster.conftest import OWN_ONLY, checkpoint_volume, wait_for
+from tests.cluster.conftest import OWN_ONLY, checkpoint_volume, training, wait_for
 from tests.support.cluster_checkpoints import NAME, a_training, saved, sha, undisturbed
+from tests.support.cluster_trouble import suspend
 from tests.support.queues import NODE, PRIORITY, TOLERATION, holds, queued, workloads
 from tests.support.schedulers import apply, install_kueue_definitions, kueue_object
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("kueue"), OWN_ONLY]
 FLAVOR = "reserved"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def definitions(cluster):
+    install_kueue_definitions()
 
 
 def set_status(team, conditions, **fields):
@@ -42,7 +48,6 @@ def admit(team):
 
 
 def test_admitted_and_then_preempted_training_resumes_to_the_same_weights(trainings, tmp_path):
-    install_kueue_definitions()
     apply(
         kueue_object("ResourceFlavor", FLAVOR, spec={"nodeLabels": NODE, "tolerations": [TOLERATION]}),
         kueue_object("WorkloadPriorityClass", "batch", value=7),
@@ -77,3 +82,20 @@ def test_admitted_and_then_preempted_training_resumes_to_the_same_weights(traini
         assert 0 < status["checkpoint"]["resumedFrom"] <= saved(trainings)
         assert sha(trainings) == undisturbed(manifest, tmp_path)
         assert wait_for(lambda: holds(trainings, "Finished"), "its Workload to finish") == "Succeeded"
+
+
+def test_workload_has_the_pods_priority_and_is_deleted_on_suspend(trainings):
+    apply({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "low"}, "value": -5})
+    manifest = queued(training("waits", ["sleep", "300"]))
+    trainings.apply(manifest)
+    (workload,) = wait_for(lambda: workloads(trainings), "its Workload")
+    assert workload["spec"].get("priority", 0) == 0
+
+    suspend(trainings, "waits", True)
+    wait_for(lambda: not workloads(trainings), "it to leave the queue")
+    template = {"workers": {"template": {"spec": {"priorityClassName": "low"}}}}
+    trainings.kubectl("patch", "dt/waits", "--type=merge", "-p", json.dumps({"spec": template}))
+    suspend(trainings, "waits", False)
+    (workload,) = wait_for(lambda: workloads(trainings), "it to queue again")
+    assert workload["spec"]["priority"] == -5
+    assert trainings.pods("waits") == []

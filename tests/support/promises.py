@@ -14,8 +14,19 @@ README_COMMANDS = {
     "paceline submit train.py --workers 4 --follow": "cluster/test_submit.py::test_submit_follow_and_replace_a_project_folder",
     "make run": "test_first_hour.py::test_make_run_trains_the_digits_example",
     ".venv/bin/paceline run manifests/examples/digits.yaml --slow worker-2=30ms": "test_first_hour.py::test_tutorial_and_documented_commands_run_in_order",
-    "make test": "test_promises.py::test_ci_runs_both_suites",
+    "make test": "test_promises.py::test_ci_runs_every_suite",
 }
+# The trainings that `make test` runs beside the fast tests: one for each topology and each main promise.
+MAIN = (
+    "trainer/training/backends/parameter_server/test_exact.py::test_parameter_server_equals_one_process",
+    "trainer/training/backends/parameter_server/test_strategies.py::test_each_strategy_is_deterministic_or_replayable",
+    "trainer/training/backends/parameter_server/local_steps/test_local_steps.py::test_single_worker_matches_reference_diloco_loop",
+    "trainer/training/backends/all_reduce/repair/test_ring_recovery.py::test_killed_workers_do_not_change_the_weights",
+    "trainer/training/checkpoint/test_checkpoints.py::test_synchronous_resumes_exactly_after_any_kill",
+    "trainer/training/recovery/test_replaced_worker.py::test_killed_worker_is_replaced_with_exact_result",
+    "trainer/diagnosis/observe/test_dependencies.py::test_rank_without_other_dependencies_gets_the_same_findings",
+    "releases/test_interfaces.py::test_script_using_the_whole_public_api_runs",
+)
 
 
 def guarantees() -> dict[str, list[str]]:
@@ -26,4 +37,4 @@ def guarantees() -> dict[str, list[str]]:
 
 
 def promised_tests() -> set[str]:
-    return set(README_COMMANDS.values()).union(*guarantees().values())
+    return set(README_COMMANDS.values()).union(MAIN, *guarantees().values())

@@ -22,6 +22,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("cuda")
         if item.path.parent.name == "control_plane":  # The operator must not inherit torch from the template.
             item.add_marker("real_start")
+        if item.nodeid.removeprefix("tests/").partition("[")[0] in promises.MAIN:
+            item.add_marker("main")
+        if item.get_closest_marker("exclusive"):  # `make test` runs nothing alone.
+            item.add_marker("slow")
         if is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("scalable")
         if (kept := item.get_closest_marker("sweep_except")) and item.callspec.id not in kept.args:
