@@ -35,7 +35,7 @@ from paceline_core.lifecycle.launch import Role
 from tests.support.inprocess import launch
 from tests.support.runs import LONGEST_SECONDS, Run, command, environment, eventually, manifest, write
 
-RULES = Path(__file__).parents[3] / "charts/paceline/rules/paceline.yaml"
+RULES = Path(__file__).parents[4] / "charts/paceline/rules/paceline.yaml"
 BUSY = IdleReport(1000, 1000, ((("/app/train.py", 8, "read"), ("/app/train.py", 20, "<module>")),), waiting=False)
 WAITS = IdleReport(1000, 1000, ((("/app/train.py", 30, "step"),),), waiting=True)
 UNKNOWN = replace(BUSY, waiting=None)

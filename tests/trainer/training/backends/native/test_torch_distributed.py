@@ -14,7 +14,7 @@ from tests.support.runs import Outcome, Run, command, environment, eventually, m
 from tests.support.script_edits import edited
 from tests.support.trainer.ddp_script import DDP
 
-EXAMPLE = Path(__file__).parents[4] / "manifests/examples/fsdp.yaml"
+EXAMPLE = Path(__file__).parents[5] / "manifests/examples/fsdp.yaml"
 START = """
 import os, time, torch, torch.distributed as dist
 from torch import nn

@@ -144,7 +144,7 @@ for clipping in ({}, {"maxNorm": 0.1}):
 
 def test_server_waits_for_each_batch_of_buckets_and_not_each_bucket() -> None:
     command = [sys.executable, "-c", SERVER]
-    root = Path(__file__).parents[4]
+    root = Path(__file__).parents[5]
     done = subprocess.run(command, cwd=root, env=environment(), capture_output=True, text=True, timeout=LONGEST_SECONDS)
     assert done.returncode == 0, done.stderr
     # Each of two batches waits for its check and its copy. Clipping waits after each batch's mean, and for the norm.
