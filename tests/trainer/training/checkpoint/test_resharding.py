@@ -41,6 +41,7 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.005 * paceline.world_size(
 model, optimizer = paceline.distribute(model, optimizer)
 loader = paceline.shard(torch.utils.data.DataLoader(Data(), batch_size=4, shuffle={shuffle}))
 seen, last = open(f"{{os.environ['SEEN']}}-{{paceline.rank()}}", "a"), int(os.environ["LAST"])
+drawn = open(f"{{os.environ['SEEN']}}-drawn-{{paceline.rank()}}", "a")
 step = 0
 for epoch in range(2):
     for x in loader:
@@ -49,6 +50,7 @@ for epoch in range(2):
         optimizer.step()
         step += 1
         print(epoch, *map(int, x), file=seen, flush=True)
+        print(torch.rand(1, dtype=torch.float64).item(), file=drawn, flush=True)
         if step == last: raise SystemExit
 open(f"{{os.environ['SEEN']}}-rate", "w").write(str(optimizer.param_groups[0]["lr"]))
 """
@@ -122,6 +124,9 @@ def test_resharding_uses_each_sample_once(tmp_path: Path, mode: str, before: int
     assert len({len(worker) for worker in since}) == 1
     assert float((tmp_path / "after/seen-rate").read_text()) == 0.005 * before, "as it was saved"
     assert "using the checkpoint's settings" in outcome.output
+    drawn = [set((tmp_path / f"after/seen-drawn-{rank}").read_text().split()) for rank in range(after)]
+    for added in range(before, after):
+        assert drawn[added].isdisjoint(set().union(*drawn[:added])), "an added worker has its own random numbers"
 
 
 @pytest.mark.slow
@@ -315,17 +320,3 @@ def test_added_workers_copy_state_of_last_rank(tmp_path: Path, before: int, expe
     )
     restored = Restored(Folder(tmp_path), Manifest(1, (1,), "test", "", 0.0, 1, before, {}, files))
     assert [restored.worker_state(worker)[0] for worker in range(5)] == expected
-
-
-@pytest.mark.slow
-def test_added_workers_draw_different_random_numbers(tmp_path: Path) -> None:
-    script = edited(
-        MAPPED,
-        {
-            "        step += 1\n": "        step += 1; number = torch.rand(1).item(); open(f\"{os.environ['SEEN']}-drawn-{paceline.rank()}\", 'a').write(f'{number}\\n')\n"
-        },
-    )
-    outcome_of(tmp_path / "before", script, "Synchronous", 1, last=SAVED + 1)
-    outcome_of(tmp_path / "after", script, "Synchronous", 2, last=0, resume=tmp_path / "before/run")
-    first, second = ((tmp_path / f"after/seen-drawn-{rank}").read_text().splitlines() for rank in range(2))
-    assert not set(first) & set(second)

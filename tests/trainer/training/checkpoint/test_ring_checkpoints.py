@@ -289,6 +289,7 @@ for step, x in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.randn(
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
+@pytest.mark.sweep_except("Synchronous")
 def test_unsavable_state_warns_and_training_continues(run: Run, strategy: str) -> None:
     outcome = run(BEST, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == 0, outcome.output

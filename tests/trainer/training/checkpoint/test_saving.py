@@ -232,6 +232,7 @@ def test_finished_worker_stays_finished_after_resume(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["Asynchronous", "BackupWorkers"])
+@pytest.mark.sweep_except("Asynchronous")
 def test_asynchronous_strategies_resume_and_finish(tmp_path: Path, strategy: str) -> None:
     weights(tmp_path / "whole", train, shards=2, strategy=strategy, checkpoint={"everySteps": 5, "keep": 9})
     numbers: list[int] = []

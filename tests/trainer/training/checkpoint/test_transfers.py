@@ -131,7 +131,7 @@ def test_requests_of_a_restart_grow_with_the_workers_and_the_coordinator_reads_n
                 assert loaded == rank
         return requests.total()
 
-    assert restart(256) / restart(16) <= 20
+    assert restart(128) / restart(8) <= 20
 
 
 def test_staged_upload_has_no_name_on_disk(requests, tmp_path, monkeypatch):

@@ -112,7 +112,7 @@ def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Asynchronous", "AllReduce"])
-@pytest.mark.sweep_except("AllReduce")
+@pytest.mark.sweep  # CI has the harder case of a second optimizer, and test_faulty_replacement_fails_the_run.
 def test_persistent_nonfinite_gradients_fail_the_run(run: Run, strategy: str) -> None:
     script = edited(SCRIPT, {"range(1, 31)": "range(1, 201)", "LINE": edited(GRADIENT, {"VALUE": "inf"})})
     outcome = run(script, strategy=strategy)

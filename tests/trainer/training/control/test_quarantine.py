@@ -64,12 +64,17 @@ QUARANTINE_MESSAGE = (
 )
 
 
+def epochs(mode: str) -> str:
+    """Return enough epochs for a quarantine. Asynchronous workers need more, because the faulty one may lag."""
+    return "2" if mode == "Asynchronous" else "1"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.sweep_except("Synchronous")
 def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) -> None:
     outcome = run(
-        edited(SCRIPT, {"SPOILS": ONCE, "EPOCHS": "2"}),
+        edited(SCRIPT, {"SPOILS": ONCE, "EPOCHS": epochs(mode)}),
         strategy=mode,
         workers=3,
         servers=2,
@@ -93,7 +98,7 @@ def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) ->
 @pytest.mark.sweep_except("AllReduce")
 def test_one_faulty_optimizer_triggers_quarantine(run: Run, mode: str) -> None:
     script = edited(SCRIPT, {"loader =": f"{SECOND}loader =", STEP: edited(TWO_STEPS, {"SPOILS": ONCE})})
-    outcome = run(edited(script, {"EPOCHS": "2"}), strategy=mode, workers=3, checkpoint={"everySteps": 1000})
+    outcome = run(edited(script, {"EPOCHS": epochs(mode)}), strategy=mode, workers=2, checkpoint={"everySteps": 1000})
     assert outcome.code == 0, outcome.output
     (quarantine,) = outcome.result["quarantined"]
     assert re.fullmatch(edited(QUARANTINE_MESSAGE, {r"[02].(weight|bias)": "(weight|bias)"}), quarantine["message"]), (
@@ -108,7 +113,7 @@ def test_faulty_replacement_fails_the_run(run: Run, mode: str) -> None:
     outcome = run(
         edited(SCRIPT, {"SPOILS": "True", "EPOCHS": "4"}),
         strategy=mode,
-        workers=3,
+        workers=2,
         checkpoint={"everySteps": 1000},
     )
     assert outcome.code == 1, outcome.output

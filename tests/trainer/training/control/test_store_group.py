@@ -70,7 +70,7 @@ torch.nn.init.zeros_(model.weight)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
 for limit, expected in [(1.0, [-0.6, -0.8]), (None, [-3.6, -4.8]), (float("inf"), [-6.6, -8.8])]:
     optimizer.zero_grad()
-    model(torch.tensor([[6.0, 0.0], [0.0, 8.0]])[rank]).sum().backward()
+    model(torch.tensor([[9.0, 0.0], [0.0, 12.0], [0.0, 0.0]])[rank]).sum().backward()
     if limit is not None:
         clip_grad_norm(environment.training(), model.parameters(), limit)
     optimizer.step()
@@ -78,12 +78,8 @@ for limit, expected in [(1.0, [-0.6, -0.8]), (None, [-3.6, -4.8]), (float("inf")
 """
 
 
-def test_collectives_match_torch_and_refuse_misuse(run):
-    outcome = run(START + COLLECTIVES, workers=3)
-    assert outcome.output.count("CHECKED") == 3, outcome.output
-
-
-def test_servers_clip_the_mean_gradient_per_step(run):
-    outcome = run(START + CLIPPING, servers=2)
+def test_servers_clip_the_mean_gradient_and_collectives_match_torch_and_refuse_misuse(run):
+    outcome = run(START + CLIPPING + COLLECTIVES, workers=3, servers=2)
     assert outcome.code == 0, outcome.output
+    assert outcome.output.count("CHECKED") == 3, outcome.output
     assert "clips its own" not in outcome.output

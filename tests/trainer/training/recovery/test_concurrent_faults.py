@@ -45,7 +45,7 @@ def random_faults(rng: random.Random, mode: str, weights: dict[str, int]) -> tup
 
 @pytest.fixture(scope="module")
 def undisturbed(reference: Reference) -> Callable[[str], Outcome]:
-    return lambda mode: reference(asked(mode, WORKERS, EVERY), SCRIPT)
+    return lambda mode: reference(asked(mode, WORKERS, 1000), SCRIPT)  # Shared with test_replaced_worker.py.
 
 
 def start_run(here: Machine, name: str, *arguments: str) -> subprocess.Popen[str]:

@@ -12,9 +12,9 @@ from paceline.training.control.membership import Membership
 from paceline.training.model import state_values
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, command, environment, eventually
+from tests.support.script_edits import edited
 from tests.support.trainer.min_replicas import (
     BATCHES,
-    EPOCHS,
     SCRIPT,
     WORKERS,
     applied,
@@ -47,8 +47,8 @@ def wait_for_steps(folder: Path, worker: int, count: int) -> None:
     "victims", [pytest.param((1,), marks=pytest.mark.sweep), (0,), pytest.param((2, 0), marks=pytest.mark.sweep)]
 )
 def test_rounds_continue_without_a_lost_worker(tmp_path: Path, victims: tuple[int, ...]) -> None:
-    epochs = len(victims) * EPOCHS  # Enough to outlast the replacements, even if they start slowly.
-    runner = started(tmp_path, asked(), SCRIPT, EPOCHS=str(epochs))
+    epochs = 6 * len(victims)  # With these slow steps, enough to outlast replacements that start slowly.
+    runner = started(tmp_path, asked(), edited(SCRIPT, {"else 0.08": "else 0.25"}), EPOCHS=str(epochs))
     for number, victim in enumerate(victims):
         hold_replacements(tmp_path)
         kill(tmp_path, runner, victim, 8 + 25 * number)

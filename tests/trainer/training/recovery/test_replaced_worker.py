@@ -12,7 +12,7 @@ import pytest
 from tests.support.runs import Outcome, Reference, eventually
 from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
-from tests.support.trainer.checkpoints import SCRIPT, seen
+from tests.support.trainer.checkpoints import SCRIPT, seen, to_the_end
 from tests.support.trainer.replaced_worker import SCRIPTS, SLOW, STEPS, asked
 from tests.support.trainer.restarts import ended, held_after, killed_when, process_of, release, started, steps_of
 
@@ -104,16 +104,18 @@ COME = edited(SCRIPT, {"model, optimizer = paceline": WAITS + "model, optimizer 
 )
 @pytest.mark.sweep_except("AllReduce-variables2")
 def test_worker_killed_during_startup_is_replaced_alone(
-    tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str, variables: dict[str, str]
+    tmp_path: Path, reference: Reference, mode: str, variables: dict[str, str]
 ) -> None:
-    runner = started(tmp_path, asked(mode, 3, 1000), COME, **variables)
+    workers = 3 if "DIES" in variables else 2  # Worker 1 dies while it waits for a third worker.
+    expected = reference(asked(mode, 3, 1000), SCRIPT) if workers == 3 else to_the_end(reference, mode)
+    runner = started(tmp_path, asked(mode, workers, 1000), COME, **variables)
     if "DIES" not in variables:
         killed_when(runner, "worker-1", lambda: process_of(runner.pid, "worker-1") is not None)
     release(tmp_path)  # Until now, worker 1 could not join the others.
     outcome = ended(runner, tmp_path)
     assert outcome.code == 0, outcome.output
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
-    assert outcome.result["weights_sha256"] == undisturbed(mode).result["weights_sha256"]
+    assert outcome.result["weights_sha256"] == expected.result["weights_sha256"]
 
 
 # It calls `joined()` when the worker has asked both servers to join, and waits for their answers.

@@ -1,6 +1,5 @@
 """A script's exit status is known in its atexit handlers, however it exits."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -50,7 +49,15 @@ argparse.ArgumentParser().parse_args(["--unknown"])
 """
 
 
-@pytest.mark.parametrize("as_module", [False, True])
+def ending_of(folder: Path, script: str, as_module: bool) -> tuple[str, int]:
+    """Run the script, and return its last line of output and its exit status."""
+    (folder / "script.py").write_text(WATCH + MAIN + script)
+    command = ["-m", "script"] if as_module else ["script.py"]
+    done = subprocess.run([sys.executable, *command], cwd=folder, stdout=subprocess.PIPE, text=True, timeout=60)
+    return done.stdout.splitlines()[-1], done.returncode
+
+
+@pytest.mark.parametrize("as_module", [False, pytest.param(True, marks=pytest.mark.sweep)])
 @pytest.mark.parametrize(
     ("script", "expected", "code"),
     [
@@ -77,12 +84,12 @@ argparse.ArgumentParser().parse_args(["--unknown"])
     ],
 )
 def test_exit_status_is_known_at_exit(tmp_path: Path, script: str, expected: str, code: int, as_module: bool) -> None:
-    (tmp_path / "script.py").write_text(WATCH + MAIN + script)
-    command = ["-m", "script"] if as_module else ["script.py"]
-    done = subprocess.run(
-        [sys.executable, *command], cwd=tmp_path, env=os.environ, capture_output=True, text=True, timeout=60
-    )
-    assert (done.stdout.splitlines()[-1], done.returncode) == (expected, code), done.stderr
+    assert ending_of(tmp_path, script, as_module) == (expected, code)
+
+
+def test_exit_status_of_a_module_is_known_at_exit(tmp_path: Path) -> None:
+    assert ending_of(tmp_path, "main(3)", as_module=True) == ("failed with 3", 3)
+    assert ending_of(tmp_path, "try: main(3)\nexcept SystemExit: pass", as_module=True) == ("well", 0)
 
 
 IN_A_CHILD = """

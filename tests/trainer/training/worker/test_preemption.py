@@ -15,7 +15,7 @@ from paceline_core.modes import names
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.script_edits import edited
-from tests.support.trainer.checkpoints import STEPS
+from tests.support.trainer.checkpoints import STEPS, to_the_end
 from tests.support.trainer.preemption import SLOW, members, resume_from_hint, tell, terminated_run
 from tests.support.trainer.restarts import ended, started, steps_of
 
@@ -31,7 +31,7 @@ def saving(strategy: str, checkpoint: dict[str, Any] | None = None, **spec: Any)
 
 @pytest.fixture(scope="module", params=EXACT)
 def undisturbed(request: pytest.FixtureRequest, reference: Reference) -> Outcome:
-    return reference(saving(request.param), SLOW)
+    return to_the_end(reference, request.param)
 
 
 @pytest.mark.slow
@@ -66,7 +66,7 @@ def test_sigterm_to_any_process_loses_no_step(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("Synchronous")
+@pytest.mark.sweep  # CI interrupts and resumes runs in test_local_steps.py and test_layouts.py.
 def test_interrupted_run_saves_and_prints_how_to_resume(tmp_path: Path, undisturbed: Outcome) -> None:
     outcome = terminated_run(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output

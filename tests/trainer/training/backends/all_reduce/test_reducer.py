@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 Make = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 STEPS = 6
+ANY_SIZE = pytest.mark.sweep_except("copied")  # For tests whose subject is not how gradients travel.
 
 
 @pytest.fixture(autouse=True, params=["copied", "streamed"])
@@ -341,12 +342,14 @@ class Buffered(nn.Module):
         return self.norm(self.layer(x))
 
 
+@ANY_SIZE
 def test_complex_parameter_is_refused_with_advice() -> None:
     model = nn.ParameterDict({"w": nn.Parameter(torch.ones(2, dtype=torch.complex64))})
     with pytest.raises(UsageError, match=r"w has dtype complex64.*torch\.view_as_real"):
         describe(model, torch.optim.SGD(model.parameters()))
 
 
+@ANY_SIZE
 def test_buffers_are_broadcast_from_rank_0(tmp_path: Path) -> None:
     sent: list[int] = []
 
@@ -459,6 +462,7 @@ def test_max_norm_clips_the_mean_gradient(tmp_path: Path) -> None:
     assert_weights_match(found[1], expected, 2)
 
 
+@ANY_SIZE
 def test_super_step_call_counts_as_one_update(tmp_path: Path) -> None:
     """torch runs the step hooks for both classes once the base class has been instantiated."""
 
@@ -558,6 +562,7 @@ def test_replacement_reduces_an_unfrozen_layer(tmp_path: Path) -> None:
     together(work, tmp_path, workers=1)
 
 
+@ANY_SIZE
 def test_diverged_grad_scaler_scale_is_caught(tmp_path: Path) -> None:
     def work(worker: Worker) -> str:
         model, optimizer = make()
@@ -618,6 +623,7 @@ def test_lbfgs_sees_the_mean_loss(search: str | None, tmp_path: Path) -> None:
         torch.testing.assert_close(a, b, rtol=1e-3, atol=1e-4)
 
 
+@ANY_SIZE
 def test_step_with_closure_matches_a_single_process(tmp_path: Path) -> None:
     def work(worker: Worker) -> tuple[dict[str, torch.Tensor], list[float]]:
         model, optimizer = make()
@@ -641,6 +647,7 @@ def test_step_with_closure_matches_a_single_process(tmp_path: Path) -> None:
     assert losses != others  # of SGD each sees its own
 
 
+@ANY_SIZE
 def test_distributed_model_copies_and_pickles_cleanly(tmp_path: Path) -> None:
     def work(worker: Worker) -> None:
         model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
@@ -722,6 +729,7 @@ class Cached(nn.Module):
         return self.layer(x)
 
 
+@ANY_SIZE
 def test_only_buffer_may_change_shape(tmp_path: Path) -> None:
     def work(worker: Worker) -> torch.Tensor:
         model = Cached()

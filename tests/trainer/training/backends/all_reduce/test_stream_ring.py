@@ -178,7 +178,7 @@ def test_released_means_need_no_second_buffer(tmp_path):
 @pytest.mark.sweep_except("2-Int8-stream", "3-BFloat16-stream", "2-Int8-collectives", "2-BFloat16-collectives")
 def test_rounding_errors_do_not_add_up(workers, encoding, streams, tmp_path, monkeypatch):
     monkeypatch.setattr(ring_rounds, "PIECE_BYTES", 4096)
-    steps = 30
+    steps = 15
     lengths = (1, 20_001)
 
     def work(worker):

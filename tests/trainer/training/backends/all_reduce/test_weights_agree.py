@@ -165,7 +165,7 @@ def test_script_may_change_weights_after_last_step(run: Run, change: str, steps:
 
 @pytest.mark.slow
 def test_distributing_an_optimizer_twice_is_refused(run: Run) -> None:
-    outcome = run(script(end="paceline.distribute(*pairs[0])"), strategy="AllReduce", workers=2)
+    outcome = run(script(end="paceline.distribute(*pairs[0])"), strategy="AllReduce", workers=1)
     assert outcome.code == 1, outcome.output
     assert "was already called with this optimizer" in outcome.output
 

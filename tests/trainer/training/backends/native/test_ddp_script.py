@@ -43,7 +43,6 @@ weights.save = seen
 
 
 @pytest.mark.slow
-@pytest.mark.slow
 @pytest.mark.sweep
 def test_ddp_script_refuses_gradient_encoding(run: Run) -> None:
     outcome = run(DDP, strategy="AllReduce", gradients={"encoding": "BFloat16"})
@@ -100,6 +99,7 @@ def test_crashed_ddp_worker_is_named(run: Run) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sweep  # CI has the row `by-hand` in test_torch_distributed.py.
 def test_script_with_manual_all_reduce_succeeds(run: Run) -> None:
     script = """
     import torch, torch.distributed as dist

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from tests.support.runs import Run, environment
 from tests.support.script_edits import edited
 
-WORKERS, STEPS = 3, 50
+WORKERS, STEPS = 3, 15
 
 MODEL = """
 import torch

@@ -14,7 +14,7 @@ from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
 from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
-from tests.support.trainer.checkpoints import SCRIPT, STEPS
+from tests.support.trainer.checkpoints import SCRIPT, STEPS, to_the_end
 from tests.support.trainer.replaced_worker import ADAM, BASE, DISTRIBUTE, LOOP, SCRIPTS
 from tests.support.trainer.restarts import ended, held_after, killed_when, process_of, release, started, steps_of
 
@@ -33,7 +33,7 @@ def replicated_manifest(every: int = NEVER, servers: int = SERVERS, **more: Any)
 
 @pytest.fixture(scope="module")
 def undisturbed(reference: Reference) -> Outcome:
-    return reference(manifest(["python", "train.py"], checkpoint={"everySteps": NEVER}), PLAIN)
+    return to_the_end(reference)
 
 
 def versions(folder: Path, server: int, pair: int = 0) -> list[int]:

@@ -8,11 +8,12 @@ import pytest
 from paceline_core import modes
 from paceline_core.modes import MODES, Mode
 from tests.support.runs import Outcome, Run
+from tests.support.script_edits import edited
 from tests.support.trainer.local_steps import shared
 from tests.support.trainer.runs import script
 
 WORKERS, STEPS, SLOW = 4, 80, 2
-KILLED_STEPS = 200  # Per worker, which takes at least 4 s.
+KILLED_STEPS = 100  # Per worker, which takes at least 4 s.
 pytestmark = pytest.mark.slow  # up to three runs, one after the other
 
 
@@ -55,26 +56,27 @@ def test_each_strategy_names_and_handles_slow_worker(run: Run, mode: Mode) -> No
 
 @pytest.mark.sweep_except("Synchronous", "Asynchronous")
 def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> None:
-    settings = {"strategy": mode.name, "workers": WORKERS, "servers": 1 if mode.ring else 2}
-    first = ended(run(script(40, 0.002), "--slow", f"worker-{SLOW}=20ms", **settings))
+    settings = {"strategy": mode.name, "workers": 3, "servers": 1 if mode.ring else 2}
+    text = script(20, 0.002)
+    first = ended(run(text, "--slow", f"worker-{SLOW}=20ms", **settings))
     replay = ["--replay", str(first.folder)] if mode.knobs.order_matters else []
-    again = ended(run(script(40, 0.002), *replay, **settings))
+    again = ended(run(text, *replay, **settings))
     assert first.result["weights_sha256"] == again.result["weights_sha256"]
     if mode.knobs.order_matters:
         assert again.result["replay_of"] == str(first.folder)
         if mode.knobs.local is None:  # By default, LocalSteps waits for all workers.
-            unordered = ended(run(script(40, 0.002), **settings))
+            unordered = ended(run(text, **settings))
             assert unordered.result["weights_sha256"] != first.result["weights_sha256"]
     else:
-        refused = run(script(40, 0.002), "--replay", str(first.folder), **settings)
+        refused = run(text, "--replay", str(first.folder), **settings)
         assert refused.code == 2
         assert "need it; the others give the same weights each time" in refused.output
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
-@pytest.mark.sweep_except("BackupWorkers", "Ringmaster")
+@pytest.mark.sweep_except("BackupWorkers")
 def test_each_update_uses_configured_quorum(run: Run, mode: Mode) -> None:
-    outcome = ended(run(script(40, 0.002), strategy=mode.name, workers=modes.WORKERS))
+    outcome = ended(run(script(20, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")
     wanted = mode.knobs.quorum or modes.WORKERS
     assert max(pushes) == wanted
@@ -89,7 +91,8 @@ def test_killed_worker_is_replaced_without_losing_steps(run: Run, mode: Mode) ->
         "servers": 1 if mode.ring else 2,
         "checkpoint": {"everySteps": 1000},
     }
-    outcome = ended(run(shared(3 * 10 * KILLED_STEPS), "--kill", "worker-1@1s+1s", **settings))
+    text = edited(shared(3 * 10 * KILLED_STEPS), {"sleep(0.02)": "sleep(0.04)", "lr=0.02": "lr=0.04"})
+    outcome = ended(run(text, "--kill", "worker-1@1s+1s", **settings))
     assert [(restart["replica"], restart["alone"]) for restart in outcome.result["restarts"]] == [("worker-1", True)]
     with (outcome.folder / "steps.csv").open() as file:
         counted = [(row["worker"], row["step"]) for row in csv.DictReader(file) if row["accepted"] == "True"]

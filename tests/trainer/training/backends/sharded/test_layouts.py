@@ -1,7 +1,6 @@
 """Sharded models in real runs: they train as one process does, and resume after kills and in other layouts."""
 
 import json
-from pathlib import Path
 
 import pytest
 import torch
@@ -38,6 +37,21 @@ def distribute(*arguments, original=paceline.distribute):
     return original(*arguments)
 paceline.distribute = distribute
 """
+SEEDED_APART = "at_step(1, lambda _: __import__('torch').manual_seed(paceline.rank()))"
+NON_FINITE_STEP = """
+import torch
+def poison(optimizer):
+    global before
+    before = [each.to_local().clone() for each in optimizer.param_groups[0]["params"]]
+    if paceline.rank() == 1:
+        optimizer.param_groups[0]["params"][-1].grad.to_local().fill_(float("nan"))
+def check(optimizer):
+    assert not paceline.last_step().accepted
+    assert all(map(torch.equal, before, (each.to_local() for each in optimizer.param_groups[0]["params"])))
+    Path(f"skipped-{paceline.rank()}").touch()
+at_step(3, poison)
+at_step(4, check)
+"""
 
 
 def script(layout, *arguments, hook=""):
@@ -46,13 +60,24 @@ def script(layout, *arguments, hook=""):
     return "\n".join([*lines, f"runpy.run_path({sharded.__file__!r}, run_name='__main__')"])
 
 
+def two_shard_script(hook):
+    """Return the script of the runs that share `two_shards`. All of them skip the update of step 3."""
+    return script("fsdp", hook=NON_FINITE_STEP + hook)
+
+
 def training(workers, **settings):
     return manifest(["python", "train.py"], "AllReduce", workers, **SETTINGS | settings)
 
 
 @pytest.fixture(scope="module")
 def undisturbed(reference):
-    return lambda layout, workers=4: reference(training(1 if layout == "whole" else workers), script(layout))
+    return lambda layout: reference(training(1 if layout == "whole" else 4), script(layout))
+
+
+@pytest.fixture(scope="module")
+def two_shards(reference):
+    """Return an uninterrupted run of two workers. Their seeds differ, which has no effect without dropout."""
+    return reference(training(2), two_shard_script(SEEDED_APART))
 
 
 def assert_close(found, expected):
@@ -99,42 +124,40 @@ def test_whole_model_resumes_with_the_state_of_an_inner_optimizer(run, undisturb
     assert_close(outcome.folder / "weights.safetensors", undisturbed("whole").folder / "weights.safetensors")
 
 
-def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, undisturbed):
+def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, two_shards):
     """Otherwise their replicated weights would drift apart, which fails the run."""
-    seeded_apart = "at_step(1, lambda _: __import__('torch').manual_seed(paceline.rank()))"
-    saved = run(script("fsdp", "--steps", "4", hook=seeded_apart), strategy="AllReduce", workers=2, **SETTINGS)
-    resume = "--resume", str(saved.folder / FIRST_CHECKPOINT)
+    resume = "--resume", str(two_shards.folder / FIRST_CHECKPOINT)
     outcome = run(script("tp", "--dropout", "0.5", "--steps", "30"), *resume, strategy="AllReduce", **SETTINGS)
     assert outcome.code == 0, outcome.output
     warnings = [line for line in outcome.output.lower().splitlines() if "warning" in line]
-    assert all("had 4 steps and has 30" in line for line in warnings), "equal losses are expected"
+    assert all("had 12 steps and has 30" in line for line in warnings), "equal losses are expected"
 
 
-def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, undisturbed):
-    outcome = run(script("fsdp", hook=KILL_WHILE_SAVING + KILL_WHILE_LOADING), strategy="AllReduce", **SETTINGS)
-    assert_same_weights(outcome, undisturbed("fsdp", workers=2))
+def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, two_shards):
+    outcome = run(two_shard_script(KILL_WHILE_SAVING + KILL_WHILE_LOADING), strategy="AllReduce", **SETTINGS)
+    assert_same_weights(outcome, two_shards)
     assert [restart["step"] for restart in outcome.result["restarts"]] == [4, 4]
     assert cli.main(["checkpoint", "verify", str(outcome.folder)]) == 0
 
 
-def test_sigterm_saves_all_shards_and_loses_no_step(undisturbed, tmp_path):
+def test_sigterm_saves_all_shards_and_loses_no_step(two_shards, tmp_path):
     terminate = "at_step(6, lambda _: is_first_time() and (Path('happened').touch(), os.kill(os.getppid(), 15)))"
     slow_down = "\nfor step in range(6, 12): at_step(step, lambda _: paceline._launch().resume or time.sleep(2))"
     document = training(2, checkpoint={"everySteps": 1000})
-    interrupted = ended(started(tmp_path, document, script("fsdp", hook=terminate + slow_down)), tmp_path)
+    interrupted = ended(started(tmp_path, document, two_shard_script(terminate + slow_down)), tmp_path)
     (checkpoint,) = (interrupted.folder / "checkpoints").glob("step-*")
     assert 6 <= json.loads((checkpoint / "checkpoint.json").read_text())["step"] < 12
-    assert_same_weights(resume_from_hint(tmp_path, interrupted), undisturbed("fsdp", workers=2))
+    assert_same_weights(resume_from_hint(tmp_path, interrupted), two_shards)
 
 
 @pytest.mark.sweep
-def test_restart_from_an_object_store(run, undisturbed, s3_server, monkeypatch, tmp_path):
+def test_restart_from_an_object_store(run, two_shards, s3_server, monkeypatch, tmp_path):
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
     location = f"s3://{s3_server.bucket()}/trainings"
     settings = SETTINGS | {"checkpoint": {"everySteps": 4, "keep": 3, "to": location}}
-    outcome = run(script("fsdp", hook=KILL), strategy="AllReduce", **settings)
-    assert_same_weights(outcome, undisturbed("fsdp", workers=2))
+    outcome = run(two_shard_script(KILL), strategy="AllReduce", **settings)
+    assert_same_weights(outcome, two_shards)
     assert [restart["step"] for restart in outcome.result["restarts"]] == [4]
     assert cli.main(["checkpoint", "export", f"{location}/test/step-000000004", str(tmp_path / "exported")]) == 0
     assert load_file(tmp_path / "exported")["calls"] == 8
@@ -172,26 +195,10 @@ def test_checkpoint_of_the_other_kind_is_refused(run, undisturbed, saved, layout
     assert "load its weights from `paceline checkpoint export`" in outcome.result["error"]["message"], outcome.output
 
 
-def test_one_non_finite_shard_skips_the_update_on_all_workers(run):
-    hook = """
-import torch
-def poison(optimizer):
-    global before
-    before = [each.to_local().clone() for each in optimizer.param_groups[0]["params"]]
-    if paceline.rank() == 1:
-        optimizer.param_groups[0]["params"][-1].grad.to_local().fill_(float("nan"))
-def check(optimizer):
-    assert not paceline.last_step().accepted
-    assert all(map(torch.equal, before, (each.to_local() for each in optimizer.param_groups[0]["params"])))
-    Path(f"skipped-{paceline.rank()}").touch()
-at_step(3, poison)
-at_step(4, check)
-"""
-    outcome = run(script("fsdp", hook=hook), strategy="AllReduce")
-    assert outcome.code == 0, outcome.output
-    assert "the mean gradient of blocks.1.down.bias is not finite at step 3" in outcome.output
-    assert len(list(Path(outcome.folder.parent).glob("skipped-*"))) == 2
-    assert all(tensor.isfinite().all() for tensor in load_file(outcome.folder / "weights.safetensors").values())
+def test_one_non_finite_shard_skips_the_update_on_all_workers(two_shards):
+    assert "the mean gradient of blocks.1.down.bias is not finite at step 3" in two_shards.output
+    assert len(list(two_shards.folder.parent.glob("skipped-*"))) == 2
+    assert all(tensor.isfinite().all() for tensor in load_file(two_shards.folder / "weights.safetensors").values())
 
 
 def test_checkpoint_of_a_loop_without_batches_has_the_buffers_of_its_step(run, tmp_path):

@@ -232,6 +232,7 @@ def test_rebuilt_ring_serves_the_scripts_all_reduce(tmp_path: Path, sha: str) ->
     assert restarts(outcome) == [("worker-1", True)]
 
 
+@pytest.mark.sweep  # CI has this error in test_ring.py and launch/test_failures.py.
 def test_worker_that_exits_early_is_named(tmp_path: Path) -> None:
     script = edited(
         SCRIPT,

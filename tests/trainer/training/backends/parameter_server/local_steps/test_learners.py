@@ -104,15 +104,6 @@ def test_resume_with_different_learner_size_loses_no_sample(
     assert used.total() <= 1600 + 40, "none is there twice, but for filling up an uneven rest"
 
 
-def test_error_in_one_learner_process_fails_run(run: Run) -> None:
-    script = edited(shared(2400), {"loss.backward()": "loss.backward(); 1 / (seen != 15 or paceline.rank() != 3)"})
-    outcome = run(script, workers=2, processes=2, parameterServer=local(steps=10, quorum=1))
-    assert outcome.code == 1, outcome.output
-    assert outcome.result["error"]["message"] == "ZeroDivisionError: division by zero", outcome.output
-    assert outcome.result["error"]["replica"] == "worker-3"
-    assert outcome.result["restarts"] == []
-
-
 @pytest.mark.sweep
 def test_overlapped_learner_run_replays_exactly(run: Run) -> None:
     settings = local(steps=10, quorum=1, overlapSteps=4, encoding="Int8")
@@ -125,30 +116,36 @@ def test_overlapped_learner_run_replays_exactly(run: Run) -> None:
 
 
 ALIKE = """
-import torch, paceline
+import glob, pathlib, time, torch, paceline
 torch.manual_seed(1)
 model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 model, optimizer = paceline.distribute(model, optimizer)
 torch.manual_seed(100 + paceline.rank())
-for step in range(17):
+for step in range(10_000):
     with paceline.no_sync():
         model(torch.randn(5, 6)).square().mean().backward()
     model(torch.randn(5, 6)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     if step == 13:
-        print("SUM", [f"{tensor.double().sum():.17g}" for tensor in model.state_dict().values()], flush=True)
+        sums = [f"{tensor.double().sum():.17g}" for tensor in model.state_dict().values()]
+        pathlib.Path(f"sums-{paceline.rank()}").write_text(str(sums))
+        pathlib.Path(f"written-{paceline.rank()}").touch()
+    if step > 13:
+        time.sleep(0.05)
+        if paceline.rank() == 3 and len(glob.glob("written-*")) == 4:
+            1 / 0
 """
 
 
-def test_learner_processes_share_weights_mid_round(run: Run) -> None:
-    outcome = run(ALIKE, workers=2, processes=2, parameterServer=local(steps=10))
-    assert outcome.code == 0, outcome.output
-    sums = [
-        (outcome.folder / f"logs/worker-{rank}.log").read_text().partition("SUM")[2].splitlines()[0]
-        for rank in range(4)
-    ]
+def test_learner_processes_share_weights_mid_round_and_an_error_in_one_fails_the_run(run: Run, tmp_path: Path) -> None:
+    outcome = run(ALIKE, workers=2, processes=2, parameterServer=local(steps=10, quorum=1))
+    assert outcome.code == 1, outcome.output
+    assert outcome.result["error"]["message"] == "ZeroDivisionError: division by zero", outcome.output
+    assert outcome.result["error"]["replica"] == "worker-3"
+    assert outcome.result["restarts"] == []
+    sums = [(tmp_path / f"sums-{rank}").read_text() for rank in range(4)]
     assert sums[0] == sums[1]
     assert sums[2] == sums[3]
     assert sums[0] != sums[2]

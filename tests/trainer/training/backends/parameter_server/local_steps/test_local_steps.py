@@ -8,9 +8,9 @@ from safetensors.torch import load_file
 
 from paceline.base._torch.optimizer_hooks import on_step
 from paceline_core.lifecycle.timeouts import Timeouts
-from tests.support.runs import Run, manifest
+from tests.support.runs import Outcome, Reference, Run, manifest
 from tests.support.script_edits import edited
-from tests.support.trainer.local_steps import EXACT, local, shared, weights
+from tests.support.trainer.local_steps import local, shared, weights
 from tests.support.trainer.preemption import resume_from_hint, terminated_run
 from tests.support.trainer.restarts import ended, started
 
@@ -98,17 +98,35 @@ def test_single_worker_matches_reference_diloco_loop(run: Run, tmp_path: Path, o
         assert torch.equal(found[name], tensor), name
 
 
+# The numbers of the layer `exact` are small multiples of powers of two, so that no operation on them rounds.
+TWO_LAYERS = """
+import torch, paceline
+torch.manual_seed(1)
+model = torch.nn.ModuleDict({"exact": torch.nn.Linear(3000, 4), "rounded": torch.nn.Linear(3000, 4)})
+groups = []
+for layer, divisor, rate in ((model.exact, 4, 0.125), (model.rounded, 3, 0.01)):
+    for parameter in layer.parameters():
+        parameter.data.copy_(torch.randint(-8, 9, parameter.shape) / divisor)
+    groups.append({"params": layer.parameters(), "lr": rate})
+model, optimizer = paceline.distribute(model, torch.optim.SGD(groups))
+torch.manual_seed(100 + paceline.rank())
+for _ in range(40):
+    optimizer.zero_grad()
+    x = torch.randint(-4, 5, (4, 3000)).float()
+    (model.exact(x) + model.rounded(x)).sum().backward()
+    optimizer.step()
+"""
+
+
 def test_one_local_sgd_step_matches_synchronous(run: Run) -> None:
     """The match is exact without rounding, and otherwise within the parameters' rounding error."""
     plain = local(steps=1, outer={"learningRate": 1, "momentum": 0})
-    merged, expected = run(EXACT, parameterServer=plain), run(EXACT, servers=2)
-    assert weights(merged).keys() == weights(expected).keys()
-    assert merged.result["weights_sha256"] == expected.result["weights_sha256"]
+    merged, expected = run(TWO_LAYERS, parameterServer=plain), run(TWO_LAYERS)
+    found = weights(merged)
+    assert found.keys() == weights(expected).keys()
     assert merged.result["version"] == expected.result["version"] == 40
-    rounded = edited(EXACT, {"/ 4)": "/ 3)", "0.125": "0.01"})
-    merged, expected = run(rounded, parameterServer=plain), run(rounded, servers=2)
     for name, tensor in weights(expected).items():
-        torch.testing.assert_close(weights(merged)[name], tensor, rtol=0, atol=1e-5)
+        torch.testing.assert_close(found[name], tensor, rtol=0, atol=0 if name.startswith("exact") else 1e-5)
 
 
 @pytest.mark.parametrize("overlap", [0, 4])
@@ -132,11 +150,18 @@ def test_slow_worker_contributes_without_delaying_quorum(run: Run, overlap: int)
     assert again.result["weights_sha256"] == first.result["weights_sha256"]
 
 
-def test_training_stops_at_update_limit(run: Run) -> None:
-    outcome = run(shared(3000, epochs=100), workers=3, parameterServer=local(steps=10, updates=7))
+EVALUATES = """
+test = torch.utils.data.DataLoader(data, batch_size=100)
+print("measured", sum(len(x) for x, y in paceline.shard(test)), flush=True)
+"""
+
+
+def test_update_limit_stops_training_but_not_evaluation(run: Run) -> None:
+    outcome = run(shared(3000, epochs=100) + EVALUATES, parameterServer=local(steps=10, updates=3))
     assert outcome.code == 0, outcome.output
-    assert outcome.result["version"] == 7
-    assert outcome.output.count("made 70 steps, finished True") == 3
+    assert outcome.result["version"] == 3
+    assert outcome.output.count("made 30 steps, finished True") == 2
+    assert outcome.output.count("measured 1500") == 2
 
 
 def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path) -> None:
@@ -157,25 +182,10 @@ def test_killed_worker_loses_only_unmerged_steps(tmp_path: Path) -> None:
     assert len(batches) == 120 + unmerged, "exactly the unmerged steps were repeated"
 
 
-def test_nonfinite_round_is_dropped_and_worker_continues(run: Run) -> None:
-    script = edited(shared(1800), {"loss.backward()": "(loss * (float('nan') if seen == 15 else 1)).backward()"})
-    script = edited(script, {"seen == 15": "seen == 15 and paceline.rank() == 1"})
-    outcome = run(script, workers=3, parameterServer=local(steps=10))
-    assert all(bool(torch.isfinite(tensor).all()) for tensor in weights(outcome).values())
-    assert [w["rejected_by_reason"] for w in outcome.result["workers"]] == [{}, {"nonfinite": 1}, {}]
-    assert outcome.result["version"] == 6
-    assert outcome.result["workers"][1]["loss"] < 10
-    assert (
-        outcome.output.count(
-            "this worker's parameters were not finite, so it continues from those of the other workers"
-        )
-        == 1
-    )
-
-
 def test_kill_option_records_restart_and_absence(run: Run) -> None:
-    settings = {"workers": 3, "parameterServer": local(steps=10, quorum=2, updates=25)}
-    outcome = run(shared(3000, epochs=100), "--kill", "worker-1@1s+2s", **settings)
+    settings = {"workers": 3, "parameterServer": local(steps=5, quorum=2, updates=25)}
+    script = edited(shared(3000, epochs=100), {"sleep(0.02)": "sleep(0.04)"})  # The training outlasts the absence.
+    outcome = run(script, "--kill", "worker-1@1s+2s", **settings)
     assert outcome.code == 0, outcome.output
     assert outcome.result["version"] == 25
     (restart,) = outcome.result["restarts"]
@@ -203,6 +213,8 @@ def test_interrupt_saves_steps_of_unfinished_round(tmp_path: Path) -> None:
     document = manifest(["python", "train.py"], workers=2, parameterServer=local(steps=1000), checkpoint=saves)
     outcome = terminated_run(tmp_path, document, "runner", step=30, script=shared(2400))
     assert outcome.code == 130, outcome.output
+    assert outcome.result["result"] == "Interrupted"
+    assert "saving a checkpoint after the next update, then stopping; press Ctrl-C again" in outcome.output
     resumed = resume_from_hint(tmp_path, outcome)
     assert resumed.code == 0, resumed.output
     assert "from step 1 of" in resumed.output
@@ -213,10 +225,18 @@ def test_interrupt_saves_steps_of_unfinished_round(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["BFloat16", "Int8", "Int4"])
 @pytest.mark.sweep_except("Int8")
-def test_training_converges_with_encoded_changes(run: Run, encoding: str) -> None:
+def test_encoded_training_drops_a_nonfinite_round_and_converges(run: Run, encoding: str) -> None:
     """Error feedback sends the rounding errors later, so the weights still reach the target."""
-    outcome = run(shared(1200, epochs=4), parameterServer=local(steps=10, encoding=encoding, outer={"momentum": 0.5}))
+    spoiled = "(loss * (float('nan') if seen == 15 and paceline.rank() == 1 else 1)).backward()"
+    script = edited(shared(1200, epochs=4), {"loss.backward()": spoiled})
+    outcome = run(script, parameterServer=local(steps=10, encoding=encoding, outer={"momentum": 0.5}))
     assert outcome.code == 0, outcome.output
+    assert [worker["rejected_by_reason"] for worker in outcome.result["workers"]] == [{}, {"nonfinite": 1}]
+    assert outcome.result["version"] == 24
+    assert outcome.result["workers"][1]["loss"] < 10
+    warning = "this worker's parameters were not finite, so it continues from those of the other workers"
+    assert outcome.output.count(warning) == 1
+    assert all(tensor.isfinite().all() for tensor in weights(outcome).values())
     torch.manual_seed(3)
     target = torch.randn(8, 1)
     assert torch.allclose(weights(outcome)["weight"], target.T, atol=0.05)
@@ -240,10 +260,15 @@ LAST
 """
 
 
+def only_sets(reference: Reference, steps: int) -> Outcome:
+    """Return a run of SETS that does nothing after its last step."""
+    return reference(manifest(["python", "train.py"], parameterServer=local(steps=steps)), edited(SETS, {"LAST": ""}))
+
+
 @pytest.mark.parametrize("steps", [5, 7])
 @pytest.mark.sweep_except("7")
-def test_weights_set_by_script_are_kept_exactly(run: Run, steps: int) -> None:
-    outcome = run(edited(SETS, {"LAST": ""}), parameterServer=local(steps=steps))
+def test_weights_set_by_script_are_kept_exactly(run: Run, reference: Reference, steps: int) -> None:
+    outcome = only_sets(reference, steps)
     found = weights(outcome)
     assert torch.equal(found["0.weight"], torch.full((8, 4), 2.0)), "it is frozen, and stays what it was set to"
     assert outcome.result["version"] == 3
@@ -255,22 +280,9 @@ def test_weights_set_by_script_are_kept_exactly(run: Run, steps: int) -> None:
     assert not any(bool(tensor.any()) for tensor in weights(ended).values()), "best weights that are loaded at the end"
 
 
-def test_evaluation_gets_all_batches_after_update_limit(run: Run) -> None:
-    measured = (
-        shared(3000, epochs=100)
-        + """
-test = torch.utils.data.DataLoader(data, batch_size=100)
-print("measured", sum(len(x) for x, y in paceline.shard(test)), flush=True)
-"""
-    )
-    outcome = run(measured, workers=2, parameterServer=local(steps=10, updates=3))
-    assert outcome.code == 0, outcome.output
-    assert outcome.output.count("measured 1500") == 2
-
-
 def test_second_optimizer_is_refused(run: Run) -> None:
     two = edited(SETS, {"LAST": "paceline.distribute(model, torch.optim.SGD(model[0].parameters(), lr=0.1))"})
-    outcome = run(two, parameterServer=local())
+    outcome = run(two, workers=1, parameterServer=local())
     assert outcome.code == 1
     assert "LocalSteps supports only one optimizer" in outcome.result["error"]["message"]
 
@@ -285,13 +297,13 @@ def test_step_hooks_still_run_after_failed_step() -> None:
     assert calls == ["begins", "begins", "ends"]
 
 
-def test_temporary_weight_swap_keeps_last_steps(run: Run) -> None:
+def test_temporary_weight_swap_keeps_last_steps(run: Run, reference: Reference) -> None:
     swaps = """
 kept = copy.deepcopy(model.state_dict())
 model.load_state_dict({k: 0 * v for k, v in kept.items()})
 model.load_state_dict(kept)
 """
-    outcomes = [run(edited(SETS, {"LAST": last}), parameterServer=local(steps=4)) for last in ("", swaps)]
+    outcomes = only_sets(reference, 7), run(edited(SETS, {"LAST": swaps}), parameterServer=local(steps=7))
     first, second = map(weights, outcomes)
     assert all(torch.equal(first[name], second[name]) for name in first)
     assert outcomes[0].result["version"] == outcomes[1].result["version"]
