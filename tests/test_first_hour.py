@@ -13,6 +13,7 @@ import yaml
 
 from paceline.cli.commands import _parser
 from tests.support.runs import environment, eventually
+from tests.support.seeds import is_sweep
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -70,13 +71,20 @@ def python(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+# Only the sweep runs these. In CI, tests/test_packaging.py runs the first, and the tutorial repeats the second with
+# --run-dir.
+PROVED_OTHERWISE = {("run", "train.py", "--workers", "4"), ("run", "mine.yaml")}
+
+
 @pytest.mark.slow
+@pytest.mark.scalable
 @pytest.mark.timeout(700)
 def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
-    """The digits examples train for one epoch. Other tests cover fine-tuning and `observe`."""
+    """The digits examples train for one epoch on three workers. Other tests cover fine-tuning and `observe`."""
     for example in shutil.copytree(ROOT / "manifests", tmp_path / "manifests").glob("examples/digits*.yaml"):
         document = yaml.safe_load(example.read_text())
         document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] += ["--epochs", "1"]
+        document["spec"]["workers"]["replicas"] = 3  # The commands slow down worker-2.
         example.write_text(yaml.safe_dump(document))
     (tmp_path / "train.py").write_text(snippet("python"))
     (tmp_path / "mine.yaml").write_text(snippet("yaml") + "  checkpoint: {everySteps: 50}\n")
@@ -89,6 +97,8 @@ def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
         if Path(words[0]).name == "paceline" and not needs_endless_training(words)
     ]
     for arguments in dict.fromkeys(typed):
+        if arguments in PROVED_OTHERWISE and not is_sweep():
+            continue
         if "runs/second" in arguments:
             shutil.copytree(tmp_path / "runs/first", tmp_path / "runs/second")
         if not {"observe", "manifests/examples/fine-tuning.yaml"} & set(arguments):
@@ -131,12 +141,14 @@ def test_tuning_commands_profile_a_running_training(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_make_run_trains_the_digits_example(tmp_path: Path) -> None:
+    """Make only prints its recipe, so that the training can be forked. tests/test_packaging.py starts a real one."""
     for name in ("Makefile", "manifests", "pyproject.toml"):
         (tmp_path / name).symlink_to(ROOT / name)
-    make_run = ["make", "run", f"VENV={sys.prefix}", "--assume-old=pyproject.toml"]
-    done = subprocess.run(make_run, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "Succeeded" in done.stdout
-    assert "try next:" in done.stdout
+    make_run = ["make", "run", f"VENV={sys.prefix}", "--assume-old=pyproject.toml", "--dry-run", "--no-print-directory"]
+    training, *hints = subprocess.check_output(make_run, cwd=tmp_path, text=True).splitlines()
+    program, *arguments = shlex.split(training)
+    assert Path(program).samefile(Path(sys.prefix, "bin/paceline"))
+    assert "Succeeded" in python(tmp_path, "-m", "paceline.cli", *arguments)
+    assert "try next:" in subprocess.check_output(["sh", "-ec", "\n".join(hints)], cwd=tmp_path, text=True)
     result = next(tmp_path.glob("runs/*/result.json"))
     assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.97

@@ -30,6 +30,9 @@ WORKERS = 2
 START_SECONDS, LIMIT_SECONDS = 90, 100  # A restarted host is slow to load PyTorch on a busy machine.
 # Without vector instructions, torch.compile need not probe for them in new interpreters.
 VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TORCHINDUCTOR_VEC_ISA_OK": "0"}
+# The hosts ignore this argument. Because the file uses tables, they are forked from the template that has imported
+# torch's compiler (tests/support/fork_layers.py), which each of them would otherwise import again.
+TABLE_ROWS = str(Path(__file__).with_name("rows") / "tables.py")
 Weights = list[dict[str, torch.Tensor]]  # of each model
 
 
@@ -62,7 +65,7 @@ class Host:
         if self._process is None or self._process.poll() is not None:
             variables = simulated_device.variables() if self._device == "sim" else self._gpu
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.compatibility.host"],
+                [sys.executable, "-m", "tests.compatibility.host", TABLE_ROWS],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,

@@ -17,6 +17,9 @@ pytestmark = pytest.mark.slow
 # The simulated device lacks these kernels.
 NOT_SIMULATED = ("a recurrent network", "SyncBatchNorm", *(row.name for row in TABLES))
 ALWAYS_ON_DEVICE = ("GradScaler with `fused=True`",)
+# These two hold the beginnings of rows' names.
+STOCK_OPTIMIZERS_AND_SCHEDULERS = ("`torch.optim.", "StepLR", "OneCycleLR", "Cosine", "LambdaLR", "SequentialLR")
+ALWAYS_IN_A_RING = ("`torch.optim.AdamW", "OneCycleLR")
 
 
 def device_cells(modes):
@@ -52,9 +55,17 @@ def device_hosts() -> Iterator[Hosts]:
     hosts.close()
 
 
+def is_variant(row: Row, mode: str) -> bool:
+    """Return True if other cells of the table test the same code, so that the sweep can take this one."""
+    if mode == "Asynchronous":  # Scripts use the same client as in Synchronous.
+        return row is not ROWS[0]
+    # Servers imitate each optimizer and follow each scheduler, whereas a ring just calls the script's own.
+    is_stock = row.name.startswith(STOCK_OPTIMIZERS_AND_SCHEDULERS) and not row.refused
+    return mode == "AllReduce" and is_stock and not row.name.startswith(ALWAYS_IN_A_RING)
+
+
 def cell(row: Row, mode: str):
-    """Leave most of Asynchronous to the sweep, because scripts use the same client as in Synchronous."""
-    marks = [pytest.mark.sweep] * (mode == "Asynchronous" and row is not ROWS[0])
+    marks = [pytest.mark.sweep] * is_variant(row, mode)
     return pytest.param(row, mode, id=f"{row.name}-{mode}", marks=marks)
 
 

@@ -10,13 +10,14 @@ from tests.generated.trials import trial
 from tests.support.seeds import chosen_seed, is_sweep
 
 pytestmark = pytest.mark.slow
-SCRIPTS = int(os.environ.get("PACELINE_SCRIPTS", 300 if is_sweep() else 20))
+SCRIPTS = int(os.environ.get("PACELINE_SCRIPTS", 300 if is_sweep() else 0))
+IN_CI = (0, 2, 5, 9, 12, 18)  # With the default seed, these have every fault, both topologies and every later stage.
 SHRINKS = os.environ.get("PACELINE_SHRINK") != "0"
 
 
 @pytest.mark.scalable
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("number", range(SCRIPTS))
+@pytest.mark.parametrize("number", range(SCRIPTS) if SCRIPTS else IN_CI)
 def test_generated_script_has_no_silent_difference(tmp_path, number):
     case = Case.drawn(f"{chosen_seed()}/{number}")
     folders = (tmp_path / str(count) for count in itertools.count())

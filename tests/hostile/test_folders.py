@@ -37,7 +37,14 @@ def seen(folder: Path) -> dict[str, str]:
     return {str(p): p.read_text() for p in folder.rglob("*") if p.is_file()}
 
 
-@pytest.mark.parametrize(("name", "command"), ROWS)
+LARGE = {
+    ("100,000 workers", "report"): [pytest.mark.slow],
+    ("100,000 reasons", "report"): [pytest.mark.slow, pytest.mark.sweep],
+    ("a quote that does not end", "report"): [pytest.mark.slow],
+}
+
+
+@pytest.mark.parametrize(("name", "command"), [pytest.param(*row, marks=LARGE.get(row, ())) for row in ROWS])
 def test_hostile_run_folder_is_rejected_or_shown_safely(
     name: str, command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -68,9 +75,8 @@ def check_written(run: Path) -> None:
 
 @pytest.mark.parametrize(("name", "command"), REAL)
 @pytest.mark.real_start
-@pytest.mark.sweep_except(
-    "time=inf-report", "100,000 workers-report", "JSON of 10 million lists-report", "a trace of 10 million lists-trace"
-)
+@pytest.mark.slow
+@pytest.mark.sweep_except("JSON of 10 million lists-report", "a trace of 10 million lists-trace")
 def test_hostile_run_folder_uses_little_memory(name: str, command: str, tmp_path: Path) -> None:
     limited(*arguments(command, folders.make(tmp_path, name)), cwd=tmp_path, codes=(0, 2))
 
@@ -151,6 +157,7 @@ def good(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=examples(100))
 @example([("status.json", 0.5, 0, b"\xff")])
 @given(EDITS)

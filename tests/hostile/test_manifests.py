@@ -56,6 +56,7 @@ def test_special_files_are_rejected_as_manifests(name: str, tmp_path: Path, caps
 
 @pytest.mark.parametrize("name", REAL)
 @pytest.mark.real_start
+@pytest.mark.sweep_except("billion laughs", "billion merges", "1 GB", "depth 500,000")
 def test_hostile_manifest_uses_little_memory(name: str, tmp_path: Path) -> None:
     limited("validate", str(manifests.a_file(tmp_path, name)), cwd=tmp_path)
 

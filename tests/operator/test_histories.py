@@ -26,7 +26,7 @@ from paceline_operator.decisions.persisted_state import PersistedState
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import VICTIM
 
-HISTORIES = int(os.environ.get("PACELINE_HISTORIES", "150"))  # 10,000 in `make sweep`
+HISTORIES = int(os.environ.get("PACELINE_HISTORIES", "40"))  # 10,000 in `make sweep`
 LOOKS = 300  # until a training of which nothing more happens is as it is asked for
 SKEWS = (-3600.0, -5.0, 0.0, 0.0, 0.0, 5.0, 3600.0)  # of a node's clock, in seconds
 CODES = (1, 7, 137, 143)

@@ -250,7 +250,11 @@ def test_cancelled_inner_call_does_not_end_the_watch(monkeypatch: pytest.MonkeyP
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("size", [PAGE_BYTES // 10, PAGE_BYTES + 1], ids=["large", "larger than a page"])
+@pytest.mark.parametrize(
+    "size",
+    [PAGE_BYTES // 10, pytest.param(PAGE_BYTES + 1, marks=pytest.mark.slow)],
+    ids=["large", "larger than a page"],
+)
 def test_list_page_size_adapts_to_pod_size(size: int) -> None:
     pods = [a_pod(str(n), n) | {"spec": {"hostname": "x" * size * (n < 12)}} for n in range(500)]
 

@@ -265,6 +265,7 @@ INSECURE = {"security": {"transport": "Insecure"}}
 OTHER = Key("team", "other")
 
 
+@pytest.mark.slow
 def test_suspending_a_large_training_does_not_block_others() -> None:
     async def test(api: Api, api_client: client.ApiClient) -> None:
         operator = Operator(api_client)

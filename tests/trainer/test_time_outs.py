@@ -55,6 +55,7 @@ def with_seconds(file: Path) -> Iterator[str]:
                 yield text
 
 
+@pytest.mark.slow
 def test_only_listed_files_format_their_own_timeouts() -> None:
     files = [f for part in ("trainer", "operator") for f in (ROOT / part).rglob("*.py")]
     found = {str(f.relative_to(ROOT)) for f in files if any(with_seconds(f))}

@@ -131,6 +131,7 @@ def test_findings_are_ranked_by_cost():
     assert [finding.cause for finding in findings] == ["data", "compute"]
 
 
+@pytest.mark.slow
 def test_slow_node_is_named_among_ten_thousand_workers():
     facts = [WorkerFacts(node=f"gpu-{worker // 8}") for worker in range(10_000)]
     analysis, _ = train(on(range(56, 64), compute=2), workers=10_000, steps=MIN_STEPS, facts=facts)

@@ -161,10 +161,11 @@ def check_needs_no_network_or_javascript(text: str, read: Reader) -> None:
             ["Unknown: no response: the run is starting, is stopping or was killed", "Gradient latency"],
             ["Failure"],
         ),
-        (
+        pytest.param(
             a_large_run,
             ["the other 37 workers", "The worst 20 workers are shown, 20 others are not.", "worker-33 made"],
             [],
+            marks=pytest.mark.slow,
         ),
     ],
     ids=lambda f: getattr(f, "__name__", ""),

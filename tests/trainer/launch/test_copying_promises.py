@@ -95,7 +95,7 @@ class History:
 
 
 @pytest.mark.scalable
-@pytest.mark.parametrize("seed", range(SEED, SEED + int(os.environ.get("PACELINE_WALKS", 12))))
+@pytest.mark.parametrize("seed", range(SEED, SEED + int(os.environ.get("PACELINE_WALKS", 4))))
 def test_restart_gets_a_whole_checkpoint_and_loses_no_earlier_one(tmp_path, monkeypatch, seed):
     put = PodArchive.put
     monkeypatch.setattr(PodArchive, "put", lambda *arguments: history.before_upload() or put(*arguments))

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-import paceline
+from paceline.launch import startup
 from tests.support.script_edits import edited
 
 pytestmark = pytest.mark.slow
 
-STARTUP = Path(paceline.__file__).parent / "startup"
+STARTUP = Path(startup.__file__).parent
 BEGINS = """
 import sys, threading, torch, paceline_deferred_compiler
 paceline_deferred_compiler.defer()

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from paceline.launch import startup
-from tests.support.runs import Run
+from tests.support.runs import manifest
 from tests.support.script_edits import edited
+from tests.support.trainer.restarts import ended, started
 
 PRINT_HASH = "print(hash('label'))"
 LEAVES_A_FILE_OPEN = """
@@ -29,13 +30,11 @@ def printed_hash(*launcher: str, **variables: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.real_start
-def test_workers_flush_open_files_and_share_a_hash_seed(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_workers_flush_open_files_and_share_a_hash_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setenv("PACELINE_FORK", "anything")  # Earlier releases read it.
-    outcome = run(edited(LEAVES_A_FILE_OPEN, {"FOLDER": str(tmp_path)}), strategy="AllReduce")
+    document = manifest(["python", "-u", "train.py"], "AllReduce")  # With an option, the tests do not fork workers.
+    outcome = ended(started(tmp_path, document, edited(LEAVES_A_FILE_OPEN, {"FOLDER": str(tmp_path)})), tmp_path)
     assert outcome.code == 0, outcome.output
     expected = printed_hash(PYTHONHASHSEED=startup.HASH_SEED)
     assert [(tmp_path / f"hash-{rank}").read_text() for rank in range(2)] == [expected, expected]

@@ -209,14 +209,11 @@ def test_restore_picks_the_newest_undamaged_checkpoint(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.sweep_except("Synchronous")
-def test_script_ending_before_the_resume_position_fails(tmp_path: Path, strategy: str) -> None:
+def test_script_ending_before_the_resume_position_fails(tmp_path: Path, reference: Reference, strategy: str) -> None:
     """This happens with early stopping that counts the skipped epochs."""
-    first, second = tmp_path / "first", tmp_path / "second"
-    for folder in (first, second):
-        folder.mkdir()
-    assert ended(started(first, saving(strategy)), first).code == 0
+    first = reference(saving(strategy), SCRIPT)
     stops = edited(SCRIPT, {"range(3)": "range(1)"})
-    outcome = ended(started(second, saving(strategy), stops, ["--resume", str(first / "run")]), second)
+    outcome = ended(started(tmp_path, saving(strategy), stops, ["--resume", str(first.folder)]), tmp_path)
     assert (outcome.code, outcome.result["result"]) == (1, "Failed"), outcome.output
     assert "the script ended before it reached the checkpoint's data position" in outcome.result["error"]["message"]
     assert outcome.result["restarts"] == [], "it would end so again"

@@ -133,6 +133,7 @@ def test_run_fails_if_all_processes_are_killed_at_once(mode: str, tmp_path: Path
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), set(names(mode)), moment)
         monitor = a_monitor(mode, tmp_path, processes, None)
+        monitor._poll = lambda: None  # There is no status to get, and without its waits the poller would spin.
         monitor.wait_for_exit()
         assert monitor._failure, f"they were killed at question {moment}"
         assert monitor._history.should_restart_all(monitor._failure or {})

@@ -15,6 +15,7 @@ from paceline.launch.local.watchdog import members
 from paceline_core.lifecycle import limits
 from paceline_core.modes import MODES
 from tests.support.runs import Run, command, environment, manifest, write
+from tests.support.seeds import is_sweep
 from tests.support.trainer.runs import Running, gone, script
 
 
@@ -47,8 +48,10 @@ def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:
 @pytest.mark.parametrize("strategy", MODES)
 @pytest.mark.sweep_except("Synchronous")
 @pytest.mark.exclusive
+@pytest.mark.scalable
 def test_healthy_training_has_no_straggler(run: Run, strategy: str) -> None:
-    outcome = run(script(200, 0.03), strategy=strategy, workers=4)
+    """In CI it takes as many steps as the training in which a straggler is named."""
+    outcome = run(script(200 if is_sweep() else 120, 0.03), strategy=strategy, workers=4)
     assert outcome.code == 0, outcome.output
     assert outcome.result["verdict"] is None
     assert [w["verdicts"] for w in outcome.result["workers"]] == [[], [], [], []]

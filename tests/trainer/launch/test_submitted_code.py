@@ -28,6 +28,13 @@ def installed_from_wheels(tmp_path, monkeypatch):
     return sorted(path.stem for path in (tmp_path / "pod/environment").rglob("*.dist-info"))
 
 
+def write_torchvision_for_two_torches(folder):
+    """Write version 1.0, which fits the image's torch, and version 2.0 with the newer torch that it needs."""
+    write_wheel(folder, "torchvision", "1.0", requires="torch")
+    write_wheel(folder, "torchvision", "2.0", requires="torch==99.0")
+    write_wheel(folder, "torch", "99.0")
+
+
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
     (tmp_path / "project").mkdir()
@@ -51,9 +58,11 @@ def test_code_unpacks_repeatedly_and_checks_its_hash(
 
 
 @pytest.mark.slow
-def test_requirements_are_added_to_the_images_packages(project: Path, tmp_path: Path) -> None:
-    write_requirements(project, "pydantic")
-    assert submitted_code.main(packed(tmp_path), tmp_path / "pod") == 0
+def test_requirements_are_added_to_the_images_packages_and_keep_its_torch(project, tmp_path, monkeypatch, capsys):
+    write_torchvision_for_two_torches(tmp_path)
+    write_requirements(project, "pydantic", "torchvision", f"--find-links {tmp_path}")
+    assert installed_from_wheels(tmp_path, monkeypatch) == ["tiny-1.0", "torchvision-1.0"]
+    assert not capsys.readouterr().err
     variables = submitted_code.activated(os.environ, tmp_path / "pod")
     assert subprocess.check_output(["env", "python", "train.py"], cwd=tmp_path / "pod/code", env=variables) == b"42\n"
 
@@ -74,22 +83,18 @@ def test_code_is_joined_from_several_secrets(project, tmp_path):
 @pytest.mark.parametrize(
     ("dependencies", "installed", "warning"),
     [
-        (["torchvision"], ["torchvision-1.0"], None),
         (["torchvision==2.0"], ["torch-99.0", "torchvision-2.0"], "the requirements replace the image's torch"),
         (["missing"], [], "pip could not install sub/pyproject.toml"),
     ],
 )
-def test_dependencies_keep_the_images_torch_if_they_can(
+def test_dependencies_that_replace_torch_or_are_missing_get_a_warning(
     project, tmp_path, monkeypatch, capsys, dependencies, installed, warning
 ):
-    write_wheel(tmp_path, "torchvision", "1.0", requires="torch")
-    write_wheel(tmp_path, "torchvision", "2.0", requires="torch==99.0")
-    write_wheel(tmp_path, "torch", "99.0")
+    write_torchvision_for_two_torches(tmp_path)
     (project / "sub").mkdir()
     (project / "sub/pyproject.toml").write_text(f"[project]\ndependencies = {dependencies}")
     assert installed_from_wheels(tmp_path, monkeypatch) == installed
-    errors = capsys.readouterr().err
-    assert PREFIX + warning in errors if warning else not errors
+    assert PREFIX + warning in capsys.readouterr().err
 
 
 INDEX = "name = 'own'\nurl = 'https://pypi.example/simple/'\n"

@@ -72,7 +72,6 @@ def attempts(name: str) -> int:
 @pytest.mark.real_start
 @pytest.mark.sweep_except(
     "TLS-HELLO of 16 MiB of empty lists",
-    "TLS-HELLO of one wide text",
     "TLS-STORE that declares 4 GiB",
     "TLS-slow bytes",
     "TLS-TLS without a certificate",

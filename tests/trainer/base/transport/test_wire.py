@@ -162,6 +162,15 @@ def frames(data: bytes) -> Iterator[bytes]:
         data = data[end:]
 
 
+def cut_lengths(frame: bytes) -> list[int]:
+    """Return every shorter length in the sweep, and otherwise every seventh and those at the ends of the parts."""
+    if is_sweep():
+        return list(range(len(frame)))
+    edges = {1, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 1, len(frame) - 1}
+    return [length for length in range(len(frame)) if length % 7 == 0 or length in edges]
+
+
+@pytest.mark.scalable
 def test_truncated_frames_change_nothing() -> None:
     conversations, expected = recorded(steps=3, width=4)
     kinds = {Header.unpack(f[:HEADER_BYTES]).kind for frames in conversations for f in frames}
@@ -183,7 +192,7 @@ def test_truncated_frames_change_nothing() -> None:
         next_of_kind = {h.kind: frame for h, frame in zip(headers, others, strict=True) if h.step in (0, 2)}
         for frame in [hello, *next_of_kind.values()]:
             before = b"" if frame is hello else hello
-            for length in range(len(frame)):
+            for length in cut_lengths(frame):
                 send(server.address, before + frame[:length])
     assert server.service.statistics.version == 1
     trainee.steps(range(1, 3))

@@ -42,7 +42,7 @@ from tests.support.strangers import counted
 
 pytestmark = pytest.mark.slow
 
-SAMPLE, SWEEP = 400, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
+SAMPLE, SWEEP = 160, int(os.environ.get("PACELINE_SWEEP", "25000"))  # frames on a kind of connection
 STEPS, WIDTH = 40, 4  # of the honest worker meanwhile; its layer
 MEMORY_BYTES = 64 << 20
 SAID_SECONDS = 5.0

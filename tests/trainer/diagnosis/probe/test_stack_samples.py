@@ -237,7 +237,7 @@ def test_reading_a_stack_never_keeps_the_scripts_locals_alive(read):
             guarded(Guard())
 
     def switch(frame, *_):
-        if "/paceline/_torch/" in frame.f_code.co_filename and len(freed_by) < 200:
+        if "/paceline/base/_torch/" in frame.f_code.co_filename and len(freed_by) < 200:
             may_return.release()
             entered.acquire()
         return switch
