@@ -77,7 +77,7 @@ def test_documented_dockerfile_builds_a_working_image(trainings: Trainings, tmp_
 
 @pytest.mark.exclusive
 def test_trainings_survive_helm_uninstall(trainings: Trainings) -> None:
-    trainings.apply(training("kept", ["sleep", "300"]))
+    trainings.apply(training("kept", ["sleep", "300"], strategy="AllReduce"))
     wait_for(lambda: trainings.pods("kept"), "pods")
     helm("uninstall", "paceline", "--wait")
     kinds = "all,rolebindings,roles,networkpolicies"

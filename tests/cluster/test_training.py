@@ -84,6 +84,7 @@ def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
     assert match[1] in run_in_a_pod(trainings, manifest), "its text is the standard library of the image's Python"
 
 
+@pytest.mark.sweep  # Local tests train the tables, and test_restart_in_place.py has two servers in pods.
 def test_word_vectors_train_with_tables_on_two_servers(trainings: Trainings) -> None:
     manifest = example("word-vectors")
     del manifest["spec"]["checkpoint"], manifest["spec"]["parameterServer"]["template"]  # They need a volume.

@@ -29,7 +29,7 @@ SLEEP = ["sleep", "3600"]
 
 
 def test_crashing_script_fails_after_backoff_limit(trainings: Trainings) -> None:
-    script = "import paceline, torch; raise ValueError('no such data set: imagenet')"
+    script = "raise ValueError('no such data set: imagenet')"
     trainings.apply(training("broken", ["python", "-c", script], backoffLimit=1))
     status = trainings.wait("broken")
     assert (status["phase"], status["reason"], status["restarts"]) == ("Failed", "ExitCode", 2)
@@ -194,7 +194,7 @@ def test_finished_training_is_deleted_after_its_ttl(trainings: Trainings) -> Non
 
 
 def test_deadline_can_be_added_to_a_running_training(trainings: Trainings) -> None:
-    trainings.apply(training("soon", SLEEP))
+    trainings.apply(training("soon", SLEEP, strategy="AllReduce"))
     wait_for(lambda: trainings.pods("soon"), "pods")
     trainings.kubectl("patch", "dt", "soon", "--type=merge", "-p", '{"spec":{"runPolicy":{"activeDeadlineSeconds":1}}}')
     assert trainings.wait("soon")["reason"] == "DeadlineExceeded"
@@ -202,7 +202,7 @@ def test_deadline_can_be_added_to_a_running_training(trainings: Trainings) -> No
 
 def test_training_managed_by_another_controller_is_ignored(trainings: Trainings) -> None:
     trainings.apply(training("other", SLEEP, managedBy="example.com/queue"))
-    trainings.apply(training("ours", SLEEP))
+    trainings.apply(training("ours", SLEEP, strategy="AllReduce"))
     wait_for(lambda: trainings.pods("ours"), "the pods of one that is its own")
     assert trainings.status("other") == {}
     assert trainings.pods("other") == []
@@ -233,7 +233,7 @@ def test_errors_found_after_admission_appear_in_the_status(trainings: Trainings)
 def test_deleted_or_edited_service_and_policy_are_restored(trainings: Trainings) -> None:
     names, policy, before = ("taken", "changed"), ("get", "networkpolicy", "-o", "jsonpath={.spec}"), {}
     for name in names:
-        trainings.apply(training(name, SLEEP))
+        trainings.apply(training(name, SLEEP, strategy="AllReduce"))  # A coordinator imports no torch.
     for name in names:
         wait_for(lambda: trainings.status(name).get("workers", {}).get("summary") == "1/1", "a worker to run")  # noqa: B023
         before[name] = trainings.kubectl(*policy, name), [pod["metadata"]["uid"] for pod in trainings.pods(name)]

@@ -11,7 +11,7 @@ from tests.support.script_edits import edited
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-EXAMPLES = Path(__file__).parents[3] / "manifests/examples"
+EXAMPLES = Path(__file__).parents[4] / "manifests/examples"
 SCRIPT = """
 import time, torch, paceline
 torch.manual_seed(0)
