@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import yaml
 
-from tests.cluster.conftest import HOME, ROOT, container_of, helm, images, inside, kubectl, training, wait_for
+from tests.cluster.conftest import API, HOME, ROOT, container_of, helm, images, inside, kubectl, training, wait_for
 
 FOLDER = HOME / "schedulers"
 MANAGED = "paceline.test/kueue"  # Kueue sees only namespaces with this label, so it cannot disturb other tests.
@@ -78,6 +78,16 @@ def kueue() -> Iterator[None]:
         kubectl("delete", "-n", "kueue-system", "deploy/kueue-controller-manager")
 
 
+def wait_until_established(name):
+    """Wait for a CRD. `kubectl wait` fails if it comes before the CRD has any condition."""
+
+    def is_established():
+        status = API.get(f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}")["status"]
+        return any((each["type"], each["status"]) == ("Established", "True") for each in status["conditions"] or ())
+
+    wait_for(is_established, f"the CRD {name}")
+
+
 def install_kueue_definitions():
     """Install the CRDs that the operator uses, without Kueue's controller and webhooks."""
     fetch("definitions")
@@ -87,7 +97,7 @@ def install_kueue_definitions():
         for version in definition["spec"]["versions"]:
             version["served"] = version["storage"]  # Old versions would need the conversion webhook.
         kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", text=json.dumps(definition))
-        kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
+        wait_until_established(definition["metadata"]["name"])
 
 
 def install_pod_groups(scheduler):
@@ -95,7 +105,7 @@ def install_pod_groups(scheduler):
     fetch("definitions")
     definition = yaml.safe_load((FOLDER / f"{scheduler}.yaml").read_text())
     apply(definition)
-    kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
+    wait_until_established(definition["metadata"]["name"])
     return definition["metadata"]["name"]
 
 
