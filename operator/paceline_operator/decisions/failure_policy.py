@@ -21,9 +21,8 @@ from paceline_operator.objects import labels
 SETTLE_SECONDS = 3.0  # Time after a failure for related reports and events to arrive.
 # Time after a victim's failure for the root cause to appear: a failing server notifies the others before it exits.
 VICTIM_SECONDS = Timeouts.refusal + SETTLE_SECONDS
-UNANSWERED_SECONDS = (
-    60.0  # Time after a failure for the control server to respond, or for Kubernetes to notice a lost node.
-)
+# Time after a failure for the control server to respond, or for Kubernetes to notice a lost node.
+UNANSWERED_SECONDS = 60.0
 
 
 def check_failures(observed: Observed) -> Decision | None:

@@ -1,4 +1,4 @@
-"""Poll the read-only /status endpoint of each running training's the control server."""
+"""Poll the read-only /status endpoint of each running training's control server."""
 
 import asyncio
 import json

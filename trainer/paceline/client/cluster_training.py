@@ -116,7 +116,7 @@ class ClusterTraining:
         return self._resource(self._get()).phase in ENDED
 
     def first_pod(self) -> str:
-        """Return the name of the pod that serves the status: the control server. Raises SpecError."""
+        """Return the name of the control server's pod, which serves the status. Raises SpecError."""
         return self._first_pod(self._get())
 
     def processes(self, page: str = "trace") -> Sequence[Process]:
