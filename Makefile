@@ -182,9 +182,9 @@ cluster: $(READY) ## a real Kubernetes on this machine with Paceline in it and a
 cluster-down: ## delete that cluster, keeping only its cache
 	@tests/cluster/cluster down
 
-pins: ## update the versions that CI installs to the latest
+pins: ## update the versions that CI installs to the latest that Debian's Python can install
 	@rm -rf $(VENV)
-	@env -u PIP_CONSTRAINT $(MAKE) $(READY) CONSTRAINTS=
+	@env -u PIP_CONSTRAINT $(MAKE) $(READY) CONSTRAINTS= PYTHON=/usr/bin/python3
 	@$(BIN)/pip freeze --exclude-editable | grep -vE '^(nvidia|cuda|triton)' >.ci/constraints.txt # torch names its own of those
 
 format: $(READY) ## format the code
