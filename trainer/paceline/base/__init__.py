@@ -1,1 +1,1 @@
-"""What the diagnosis, the training and the launchers all build on: transport, storage, files and the terminal."""
+"""Transport, storage, files and terminal output, which the diagnosis, the training and the launchers all use."""

@@ -1,1 +1,1 @@
-"""How a training's processes start, wait and restart. The operator and `paceline run` share these rules."""
+"""The rules for starting and restarting processes, which the operator and `paceline run` share."""

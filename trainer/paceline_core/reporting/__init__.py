@@ -1,1 +1,1 @@
-"""What all views of a training share: the levels of metrics, colours, and the wording of common facts."""
+"""The metric levels, colours and wording that all views of a training share."""

@@ -1,4 +1,4 @@
-"""What the statistics need to know about a job, whether Paceline has started it or only observes it."""
+"""Describe a job for the statistics, whether Paceline has started it or only observes it."""
 
 from dataclasses import dataclass
 from typing import Self

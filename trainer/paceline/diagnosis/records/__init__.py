@@ -1,1 +1,1 @@
-"""What a worker reports about itself. The probe writes these types, and the analysis reads them."""
+"""The records that a worker reports. The probe writes these types, and the analysis reads them."""

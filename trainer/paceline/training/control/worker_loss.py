@@ -1,4 +1,4 @@
-"""What happens when a worker is lost, on the control server.
+"""Handle a lost worker on the control server.
 
 1. `Membership` declares a worker lost once its connections have been closed for the grace period, or at once if its
    process is seen to have exited.
