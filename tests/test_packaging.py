@@ -28,11 +28,22 @@ for name in ("paceline.client", "paceline.diagnosis.reports.sources", "paceline.
     for module in pkgutil.iter_modules(importlib.import_module(name).__path__):
         importlib.import_module(f"{name}.{module.name}")
 """
-EXAMPLE = """
-import sys
-from paceline.examples import {name}
-sys.argv.append("{option}")
-{name}.main()
+# The README runs one script with both commands.
+SCRIPT = """
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(30):
+    optimizer.zero_grad()
+    (model(torch.ones(1)) - dist.get_rank()).square().sum().backward()
+    for parameter in model.parameters():
+        dist.all_reduce(parameter.grad)
+        parameter.grad /= dist.get_world_size()
+    optimizer.step()
+print(f"mean rank {model(torch.ones(1)).item():.2f}")
+dist.destroy_process_group()
 """
 # The command, its exit code, and a part of its output.
 CLIENT_COMMANDS = [
@@ -130,7 +141,7 @@ def install_beside_torch(new: Path, requirement: str) -> None:
 @pytest.mark.sweep_except("folder")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("source", ["folder", "wheel", "git"])
-def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp_path: Path, source: str) -> None:
+def test_readme_install_runs_and_observes_a_script(built: Path, tmp_path: Path, source: str) -> None:
     install, observe, train = re.findall(
         r"^pip install '(.*?)'.*\n(paceline observe .*)\n(paceline run .*)", README, re.MULTILINE
     )[0]
@@ -144,15 +155,12 @@ def test_readme_install_trains_the_digits_and_observes_torchrun(built: Path, tmp
         install_beside_torch(tmp_path / "new", requirement)
     else:
         uv = [sys.executable, "-m", "uv", "pip", "install", "--python", tmp_path / "new"]
-        run(*uv, "--constraint", CONSTRAINTS, requirement, "scikit-learn", cwd=tmp_path, timeout=1500)
+        run(*uv, "--constraint", CONSTRAINTS, requirement, cwd=tmp_path, timeout=1500)
     where = run(tmp_path / "new/bin/python", "-c", "import paceline; print(paceline.__file__)", cwd=tmp_path)
     assert where.startswith(str(tmp_path))
-    (tmp_path / "train.py").write_text(EXAMPLE.format(name="digits", option="--epochs=4"))
-    run(tmp_path / "new/bin/paceline", *train.split()[1:], cwd=tmp_path)
-    (result,) = tmp_path.glob("runs/*/result.json")
-    assert json.loads(result.read_text())["reported"]["accuracy"] >= 0.95
+    (tmp_path / "train.py").write_text(SCRIPT)
+    assert "mean rank 1.50" in run(tmp_path / "new/bin/paceline", *train.split()[1:], cwd=tmp_path)
     shutil.rmtree(tmp_path / "runs")
-    (tmp_path / "train.py").write_text(EXAMPLE.format(name="fsdp", option="--steps=30"))
     run("env", f"PATH={tmp_path}/new/bin", "GLOO_SOCKET_IFNAME=lo", *observe.split(), cwd=tmp_path)
     (result,) = tmp_path.glob("runs/*/result.json")
     assert json.loads(result.read_text())["version"] == 30

@@ -120,6 +120,11 @@ def test_immutable_fields_cannot_be_changed(namespace: Trainings, path: str, val
     after["spec"]["runPolicy"] = before["spec"]["runPolicy"]
     answer = namespace.apply(after, check=False)
     assert "cannot be changed: delete and recreate the training" in answer
+
+
+def test_run_policy_can_be_changed(namespace: Trainings) -> None:
+    before = training("wrong", SLEEP, suspend=True)
+    namespace.apply(before)
     for policy in ({"suspend": True, "backoffLimit": 9}, {"suspend": True, "ttlSecondsAfterFinished": 100_000}):
         assert "configured" in namespace.apply(before | {"spec": before["spec"] | {"runPolicy": policy}})
 

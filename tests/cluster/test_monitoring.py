@@ -40,8 +40,7 @@ from tests.support.charts_chart import CHART
 from tests.support.charts_monitoring import snippet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.exclusive, OWN_ONLY]
-MODES = {"waits": "Synchronous", "async": "Asynchronous", "ring": "AllReduce"}
-ROUNDS = ("waits", "ring")
+MODES = {"waits": "Synchronous", "ring": "AllReduce"}  # tests/observability has the other modes.
 PLACE = ("namespace", "pod", "node")
 GROUPS = yaml.safe_load((CHART / "rules/paceline.yaml").read_text())["groups"]
 RECORDED = {rule["record"] for group in GROUPS for rule in group["rules"] if "record" in rule}
@@ -68,7 +67,7 @@ class Watched:
 
 @pytest.fixture(scope="module")
 def watched(cluster: None) -> Iterator[Watched]:
-    """A training in each mode with a slow worker, and the monitoring of the page."""
+    """Start a training with a slow worker in each topology, and the documented monitoring."""
     monitoring.load_image()
     since = time.time()
     try:
@@ -136,7 +135,7 @@ def test_operator_series_carry_the_trainings_namespace(watched: Watched) -> None
 @pytest.mark.parametrize("name", MODES)
 def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> None:
     def wanted(presence: Presence) -> bool:
-        return MODES[name] in presence.modes or (presence is Presence.STRAGGLER and name in ROUNDS)
+        return MODES[name] in presence.modes or presence is Presence.STRAGGLER
 
     grafana.until_answered(lambda: watched.training(name).unanswered(wanted))
 
@@ -147,7 +146,7 @@ def test_fleet_and_operator_dashboard_queries_return_data(watched: Watched, name
     grafana.until_answered(lambda: grafana.opened(watched.api, name, watched.since).unanswered(wanted))
 
 
-@pytest.mark.parametrize("name", ROUNDS)
+@pytest.mark.parametrize("name", MODES)
 def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, name: str) -> None:
     page, table = watched.training(name), "Who makes the others wait"
     worker, share, _ = page.shown(table, "Share of all waiting")[0]
@@ -158,12 +157,6 @@ def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, nam
     nodes = {labels["worker"]: labels["node"] for _, _, labels in page.shown(table, "")}
     (pod,) = [p for p in watched.trainings.pods(name) if p["metadata"]["name"] == f"{name}-worker-{SLOW}"]
     assert nodes[SLOW] == pod["spec"]["nodeName"]
-
-
-def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> None:
-    page = watched.training("async")
-    assert page.shown("Own seconds per step")[0][0] == SLOW
-    assert page.shown("Staleness by worker", "worker {{worker}}")[0][0] == SLOW
 
 
 @browser.NEEDED
@@ -184,15 +177,15 @@ def paceline(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", MODES)
-@pytest.mark.sweep_except("async", "ring")
+@pytest.mark.sweep_except("ring")
 def test_top_and_trace_work_without_prometheus(watched: Watched, name: str, tmp_path: Path) -> None:
     where = (name, "-n", watched.trainings.namespace)
     page = paceline("top", *where)
-    assert f"{f'worker-{SLOW}' if name in ROUNDS else 'nobody'} makes the others wait" in page, page
+    assert f"worker-{SLOW} makes the others wait" in page, page
     status = json.loads(paceline("top", *where, "-o", "json"))["status"]
     verdicts = {w["worker"]: w["verdicts"] for w in status["workers"] if w["verdicts"]}
     assert list(verdicts) == [int(SLOW)]
-    assert verdicts[int(SLOW)][0] == ("makes the others wait" if name in ROUNDS else "slow")
+    assert verdicts[int(SLOW)][0] == "makes the others wait"
     file = tmp_path / "trace.json"
     assert f"{WORKERS + 1} processes" in paceline("trace", *where, "-o", str(file))
     assert json.loads(file.read_text())["traceEvents"]
@@ -234,6 +227,7 @@ while True:
 """
 
 
+@pytest.mark.sweep  # The tests of the probe and of the diagnosis cover throttling without a pod.
 def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watched) -> None:
     """This must follow all tests that need the fixture's trainings, because it deletes them to free the CPUs."""
     trainings = watched.trainings
@@ -309,7 +303,7 @@ while True:
 
 
 def test_prometheus_names_the_slow_rank_of_an_observed_job(watched: Watched, trainings: Trainings) -> None:
-    watched.trainings.kubectl("delete", "dt", "throttled", "--ignore-not-found", "--wait=false")  # This frees the CPUs.
+    watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
     _, service, job = yaml.safe_load_all((ROOT / "manifests/observed-job.yaml").read_text())
     pod = job["spec"]["template"]["spec"]
     pod["volumes"][0]["persistentVolumeClaim"]["claimName"] = "checkpoints"

@@ -117,6 +117,7 @@ def test_released_trainer_runs_under_this_operator(trainings: Trainings, oldest_
 
 
 @pytest.mark.exclusive
+@pytest.mark.scalable  # The sweep builds the release's images from its own Dockerfiles.
 def test_training_survives_upgrade_from_the_released_chart(released_chart: None) -> None:
     trainer = f"{DEFAULT_PREFIX}/trainer:{version_of(NEWEST)}"
     with temporary_namespace("upgrade") as trainings, checkpoint_volume(trainings):

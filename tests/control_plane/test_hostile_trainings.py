@@ -102,6 +102,7 @@ def test_huge_pods_do_not_bloat_operator_memory(plane: ControlPlane, tmp_path: P
 
 
 @pytest.mark.parametrize("depth", [950, 2000])
+@pytest.mark.sweep_except("2000")
 def test_deeply_nested_managed_fields_are_tolerated(plane: ControlPlane, tmp_path: Path, depth: int) -> None:
     """No schema bounds managedFields: the API server stores 10,000 levels and sends them in lists and watches."""
 

@@ -63,7 +63,7 @@ def differing_outcomes(
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("mode", "rest"), [("Synchronous", 0), ("Asynchronous", 1), ("AllReduce", 2), (IN_PLACE, 0)])
-@pytest.mark.sweep_except("Synchronous-0", "InPlace-0")
+@pytest.mark.sweep_except("InPlace-0")
 def test_training_survives_operator_kill_every_third_write(
     plane: ControlPlane, tmp_path: Path, mode: str, rest: int
 ) -> None:

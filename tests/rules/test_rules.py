@@ -10,7 +10,8 @@ import yaml
 
 from paceline.diagnosis.telemetry import metrics as trainer
 from paceline_operator.observability import metrics as operator
-from tests.support.rules_rules import ALERTS, GROUPS, RECORDS, RULES, RUNBOOKS, metrics, promtool, recorded
+from tests.support.rules_rules import ALERTS, GROUPS, RECORDS, ROOT, RULES, RUNBOOKS, metrics, promtool, recorded
+from tests.support.script_edits import edited
 
 URL = "docs/runbooks"
 FILES = sorted(Path(__file__).parent.glob("*.yaml"))
@@ -23,13 +24,34 @@ def cases(kind: str, *files: str) -> Iterator[dict[str, Any]]:
             yield from group.get(kind, ())
 
 
+def rules_needed_by(file: Path) -> set[str]:
+    """Return the rules that a file's tests name, and the recording rules that those use, directly or indirectly."""
+    pending = {case["alertname"] for case in cases("alert_rule_test", file.stem)}
+    for case in cases("promql_expr_test", file.stem):
+        pending |= recorded(case["expr"]) | set(re.findall(r'alertname="(\w+)"', case["expr"]))
+    needed = set()
+    while pending:
+        name = pending.pop()
+        needed.add(name)
+        pending |= recorded(yaml.safe_dump((ALERTS | RECORDS)[name])) - needed
+    return needed
+
+
 def test_rules_pass_promtool_lint() -> None:
     promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda f: f.stem)
-def test_rules_pass_their_promtool_unit_tests(file: Path) -> None:
-    promtool("test", "rules", file)
+def test_rules_pass_their_promtool_unit_tests(file: Path, tmp_path: Path) -> None:
+    """Only the rules that a file tests are loaded, because promtool evaluates every rule every 30 simulated seconds."""
+    needed = rules_needed_by(file)
+    groups = [
+        group | {"rules": [rule for rule in group["rules"] if rule.get("alert", rule.get("record")) in needed]}
+        for group in GROUPS
+    ]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": groups}))
+    (tmp_path / "tests.yaml").write_text(edited(file.read_text(), {f"../../{RULES.relative_to(ROOT)}": "rules.yaml"}))
+    promtool("test", "rules", tmp_path / "tests.yaml")
 
 
 def test_rules_run_every_30_seconds() -> None:

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
-INSTALL = "test_packaging.py::test_readme_install_trains_the_digits_and_observes_torchrun"
+INSTALL = "test_packaging.py::test_readme_install_runs_and_observes_a_script"
 README_COMMANDS = {
     "pip install '/path/to/paceline[trainer]'": INSTALL,
     "paceline observe -- torchrun --nproc-per-node 2 train.py": INSTALL,

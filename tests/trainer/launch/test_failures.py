@@ -302,7 +302,7 @@ def test_validate_rejects_a_file_that_is_not_a_manifest(tmp_path: Path, text: st
 @pytest.mark.cluster
 def test_full_disk_fails_the_run_with_a_clear_error(tmp_path: Path, size: str, seconds: int) -> None:
     """The run fails after waiting `seconds` for space, or immediately if it has not started yet."""
-    file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"]))
+    file = write(tmp_path, with_line("STEP", "print('x' * 5000)"), manifest(["python", "train.py"], "AllReduce", 1))
     (tmp_path / "disk").mkdir()
     (tmp_path / "sitecustomize.py").write_text(
         f"import paceline.base.files.patient_log as log; log.TIMEOUT_SECONDS = {seconds}"

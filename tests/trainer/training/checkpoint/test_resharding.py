@@ -180,9 +180,8 @@ paceline.state(steps=steps)
 
 
 @pytest.mark.slow
-@pytest.mark.scalable
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("AllReduce")
+@pytest.mark.sweep  # test_resharding_uses_each_sample_once changes the size without kills.
 def test_resharding_with_kills_uses_each_sample_once(tmp_path: Path, mode: str) -> None:
     """One of two workers is killed; after a resume with three, a worker and then a server or another worker."""
     script = edited(

@@ -60,7 +60,7 @@ ADAPTER_BYTES = 3 * 4 * (2 * 1024 * 256 + 256 + 1024)  # With AdamW's state.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ring", "servers", "fsdp2", "hsdp"])
-@pytest.mark.sweep_except("ring", "hsdp")
+@pytest.mark.sweep_except("hsdp")
 def test_adapter_moves_each_byte_once_and_damage_costs_no_restart(run, s3_server, monkeypatch, kind):
     bucket = s3_server.bucket()
     first, second = (s3_server.folder / bucket / f"test/step-{step:09d}" for step in (2, 4))

@@ -160,7 +160,7 @@ def test_worker_that_leaves_early_is_named_although_the_ring_stays_silent(run):
 
 
 @pytest.mark.parametrize("on_loss", ["Wait", "Continue"])
-@pytest.mark.sweep_except("Continue")
+@pytest.mark.sweep  # test_device_recovery.py restarts trainings on a device.
 def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):
     training = manifest(
         ["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3}
@@ -200,6 +200,7 @@ print("FOUND", json.dumps(seen))
 """
 
 
+@pytest.mark.sweep  # tests/cuda trains with a framework on several devices.
 def test_trainer_has_one_local_main_process_and_shuts_its_group_down(run):
     outcome = run(TRAINER, strategy="AllReduce")
     assert found(outcome) == [["sim:0", -7.5, 0, [True] * 4], ["sim:0", -7.5, 0, [False] * 4]]

@@ -120,6 +120,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
+@pytest.mark.sweep  # The other tests here start child processes too.
 def test_dcp_saves_in_a_child_process(run: Run) -> None:
     outcome = run(SAVES_IN_A_PROCESS, strategy="AllReduce")
     assert outcome.code == 0, outcome.output

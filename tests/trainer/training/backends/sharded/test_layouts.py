@@ -133,6 +133,7 @@ def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, two_sha
     assert all("had 12 steps and has 30" in line for line in warnings), "equal losses are expected"
 
 
+@pytest.mark.sweep  # test_checkpoint_files.py kills a save, and test_fsdp2.py resumes shards after a kill.
 def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, two_shards):
     outcome = run(two_shard_script(KILL_WHILE_SAVING + KILL_WHILE_LOADING), strategy="AllReduce", **SETTINGS)
     assert_same_weights(outcome, two_shards)
@@ -140,6 +141,7 @@ def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, tw
     assert cli.main(["checkpoint", "verify", str(outcome.folder)]) == 0
 
 
+@pytest.mark.sweep  # test_preemption.py sends SIGTERM to each kind of process.
 def test_sigterm_saves_all_shards_and_loses_no_step(two_shards, tmp_path):
     terminate = "at_step(6, lambda _: is_first_time() and (Path('happened').touch(), os.kill(os.getppid(), 15)))"
     slow_down = "\nfor step in range(6, 12): at_step(step, lambda _: paceline._launch().resume or time.sleep(2))"

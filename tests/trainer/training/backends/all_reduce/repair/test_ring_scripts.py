@@ -252,7 +252,7 @@ SAMPLE = (
 
 
 @pytest.mark.parametrize("name", SCRIPTS if WHOLE else SAMPLE)  # `make sweep` has all
-@pytest.mark.sweep_except("a scaler that leaves out a step")
+@pytest.mark.sweep  # test_ring_recovery.py kills workers at each point of a step.
 def test_ring_recovery_preserves_weights_across_scripts(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)
