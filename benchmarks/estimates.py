@@ -19,7 +19,7 @@ STRATEGIES = {
     "Asynchronous": None,
     "BackupWorkers": None,
     "DelayAdaptive": None,
-    "LocalSteps": {"localSteps": {"steps": 10, "quorum": 3}},
+    "LocalSteps": {"steps": 10, "quorum": 3},
     "Ringmaster": None,
     "StaleSynchronous": None,
 }

@@ -24,16 +24,20 @@ def cases(kind: str, *files: str) -> Iterator[dict[str, Any]]:
             yield from group.get(kind, ())
 
 
+def rules_in(text: str) -> set[str]:
+    return recorded(text) | {name for name in ALERTS if name in text}
+
+
 def rules_needed_by(file: Path) -> set[str]:
-    """Return the rules that a file's tests name, and the recording rules that those use, directly or indirectly."""
+    """Return the rules that a file's tests name, and those that they use, directly or indirectly."""
     pending = {case["alertname"] for case in cases("alert_rule_test", file.stem)}
     for case in cases("promql_expr_test", file.stem):
-        pending |= recorded(case["expr"]) | set(re.findall(r'alertname="(\w+)"', case["expr"]))
+        pending |= rules_in(case["expr"])
     needed = set()
     while pending:
         name = pending.pop()
         needed.add(name)
-        pending |= recorded(yaml.safe_dump((ALERTS | RECORDS)[name])) - needed
+        pending |= rules_in(yaml.safe_dump((ALERTS | RECORDS)[name])) - needed
     return needed
 
 
