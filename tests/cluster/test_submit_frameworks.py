@@ -111,6 +111,7 @@ def test_trainer_loses_worker_0_and_its_best_model_is_downloaded(trainings, user
     assert kept == {"checkpoint-8", "checkpoint-40"}
 
 
+@pytest.mark.sweep  # test_stalls.py names a hanging worker, and the operator's tests show it.
 def test_unmodified_script_under_torchrun_hangs_and_is_named(trainings, user):
     (user.folder / "train.py").write_text(HANGS)
     manifest = training("train", ["torchrun", "train.py"], workers=2, strategy="AllReduce", backoffLimit=0)
