@@ -194,6 +194,8 @@ def forward(template: socket.socket, message: bytes, descriptors: list[int]) -> 
 def become(request: forking.ForkRequest, descriptors: list[int], report: int) -> forking.ForkRequest:
     """Turn this fork into the requested process, and report its pid."""
     kept = []
+    if request.new_session:  # This comes first, so that a launcher's children can join its process group.
+        os.setsid()
     if any(argument.startswith(LAUNCHERS) for argument in request.arguments):  # Workers must be its own children.
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork() == 0:
@@ -208,9 +210,7 @@ def become(request: forking.ForkRequest, descriptors: list[int], report: int) ->
         subprocess.Popen = forking.ForkingPopen
         if handler := sys.modules.get(TORCHRUN_HANDLER):  # A layer has imported it, and it holds the original class.
             handler.Popen = forking.ForkingPopen
-    if request.new_session:
-        os.setsid()
-    else:
+    if not request.new_session:
         os.setpgid(0, request.process_group)
     for number in request.ignored_signals:
         signal.signal(number, signal.SIG_IGN)

@@ -24,6 +24,7 @@ from paceline.launch import startup
 from tests.support import fork_layers, simulated_device
 
 PR_SET_CHILD_SUBREAPER = 36
+PR_GET_CHILD_SUBREAPER = 37
 MAX_MESSAGE_BYTES = 100_000
 STARTUP_FOLDER = str(Path(startup.__file__).parent)
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TORCH_", "MKL_", "MALLOC_", "TZ", "COVERAGE_")
@@ -89,11 +90,13 @@ class Template:
     def fork(self, request: ForkRequest, descriptors: Sequence[int]) -> int:
         """Return the pid of the new process. The template forks twice, and this process adopts the orphan."""
         with self._lock:
+            was_subreaper = ctypes.c_int()
+            ctypes.CDLL(None).prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(was_subreaper), 0, 0, 0)
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 answer = self._exchange(request, descriptors)
             finally:
-                ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+                ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, was_subreaper.value, 0, 0, 0)
         if not answer:
             raise ChildProcessError("the template process failed to fork; see its traceback on standard error")
         return int(answer)

@@ -70,6 +70,15 @@ def manifest(
     }
 
 
+def command_manifest(command: list[str], workers: int = 2, **spec: Any) -> dict[str, Any]:
+    """Return a training with the launcher Command."""
+    document = manifest(command, "AllReduce", workers)
+    del document["spec"]["gradients"], document["spec"]["workers"]["processesPerReplica"]
+    document["spec"]["workers"]["launcher"] = "Command"
+    document["spec"] |= spec
+    return document
+
+
 def environment() -> dict[str, str]:
     return os.environ | {"OMP_NUM_THREADS": "1"}
 

@@ -110,6 +110,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("training/backends/all_reduce/stream_ring.py", "self._run"),  # in test_stream_ring.py
     ("launch/local/run_monitor.py", "self._poll"),
     ("launch/local/replica.py", "self._read"),
+    ("launch/command/relay.py", "self._run"),  # in test_relay.py
     ("client/pod_logs.py", "self._copy"),  # When it ends, the log is opened again.
     ("client/watch.py", "self._read"),  # When it ends, the client polls, as in test_client.py.
     ("launch/pod/operator_link.py", "self._serve"),  # in test_restart_in_place.py

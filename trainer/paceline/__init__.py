@@ -110,6 +110,7 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
 
     Raises:
         UsageError: The optimizer is already distributed, or it, a module or a tensor is not supported.
+            It is also raised under `spec.workers.launcher: Command`.
             `optimizer.step()` raises it for a change that only one worker made.
         ModelMismatch: The model differs from worker 0's or from the checkpoint's.
         WeightsDiffer: `optimizer.step()` raises it if another optimizer, which is not distributed, trains part of the
@@ -120,6 +121,11 @@ def distribute(model: "Model", optimizer: "Optimizer", total_steps: int | None =
     Example:
         model, optimizer = paceline.distribute(model, torch.optim.AdamW(model.parameters()))
     """
+    if os.environ.get("PACELINE_LAUNCHER") == "Command":
+        raise UsageError(
+            "paceline.distribute() does not work with spec.workers.launcher: Command, which only measures; remove that "
+            "field or, on the command line, name the script instead of a command after `--`"
+        )
     training = _training()
     if training:
         training.distribute(model, optimizer, total_steps)

@@ -37,6 +37,8 @@ def main() -> int:
     _calm_waiting_threads(launch.world_size)
     sys.path.append(os.getcwd())  # For custom optimizers. Added last, so that it never shadows our imports.
     service = None
+    if launch.spec.runs_command:
+        return _collect_measurements(launch)
     try:
         service = _service(launch)
         signal.signal(signal.SIGTERM, service.termination.on_signal)
@@ -45,7 +47,7 @@ def main() -> int:
         if service.is_replaced:
             return SIGTERM_EXIT_CODE
         if launch.ordinal == 0:
-            _write_summary(status.summary(service.plane), launch.termination_log)
+            _write_summary(status.summary(status.current(service.plane)), launch.termination_log)
     except Exception as error:
         known = status.at_failure(service.plane) if service else {}
         failure.write(error, launch.termination_log, known)
@@ -53,6 +55,17 @@ def main() -> int:
             logging.getLogger("paceline").error("%s: %s", type(error).__name__, error)
             return 1
         raise
+    return 0
+
+
+def _collect_measurements(launch: Launch) -> int:
+    from paceline.launch.command.coordinator import CommandCoordinator
+
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    final = CommandCoordinator(launch).run()
+    if final is None:
+        return SIGTERM_EXIT_CODE
+    _write_summary(status.summary(final), launch.termination_log)
     return 0
 
 

@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field, create_model, model_validator
 from paceline_core.knobs import Encoding, Knobs
 from paceline_core.manifest.checkpoint_policy import Checkpoint
 from paceline_core.manifest.gang import Gang
+from paceline_core.manifest.launcher import Launcher, refusal
 from paceline_core.manifest.pod_template import (
     SERVER_CONTAINER,
     TRAINER_CONTAINER,
@@ -60,6 +61,9 @@ class Topology(StrEnum):
 # The manifest field with each topology's settings.
 MEMBERS = {Topology.PARAMETER_SERVER: "parameterServer", Topology.ALL_REDUCE: "allReduce"}
 SERVERS_FIELD = MEMBERS[Topology.PARAMETER_SERVER]
+NEEDS_RING = (
+    f"`workers.launcher: Command` needs `topology: {Topology.ALL_REDUCE}`: change the topology, or remove the launcher"
+)
 
 
 def is_ring(topology: object) -> bool:
@@ -207,6 +211,12 @@ class Workers(Strict):
     """Settings of the workers, which run the training script and compute gradients."""
 
     replicas: int = Field(default=1, ge=1, le=MAX_WORKERS, description="Worker pods. Default: 1.")
+    launcher: Launcher = Field(
+        default=Launcher.PACELINE,
+        description="Who starts the ranks. Paceline starts the command once for each rank. Command runs it once in "
+        "each pod, as a PyTorchJob does, with all of the pod's GPUs and Kubeflow's variables, and only measures the "
+        "ranks that it starts; this needs topology AllReduce. Default: Paceline.",
+    )
     min_replicas: int | None = Field(
         default=None,
         ge=1,
@@ -223,8 +233,8 @@ class Workers(Strict):
         default="Auto",
         description="Processes per worker pod, each a worker with its own rank: a number, or Auto for one per GPU in "
         "the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod's processes average "
-        "their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs. Default: "
-        "Auto.",
+        "their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs. With "
+        "launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.",
     )
     replace_stragglers: ReplaceStragglers | None = Field(
         default=None,
@@ -263,7 +273,12 @@ class Workers(Strict):
 
     @property
     def processes(self) -> int:
-        """Return the number of worker processes per replica."""
+        """Return the number of processes that Paceline starts in each replica."""
+        return 1 if self.launcher is Launcher.COMMAND else self.ranks
+
+    @property
+    def ranks(self) -> int:
+        """Return the number of ranks per replica. A command that starts them itself may choose another."""
         return max(1, self.gpus) if self.processes_per_replica == "Auto" else self.processes_per_replica
 
     @property
@@ -371,6 +386,8 @@ class TrainingSpec(Strict):
             for topology, member in MEMBERS.items()
             if settings[topology] is not None and topology is not self.topology
         ]
+        if self.runs_command and (refused := self._problems_of_launcher()):
+            raise ValueError("; ".join(refused))
         problem = None if self.ring else self.server.problem(self.world_size)
         problems += [
             text for text in (problem, self._problem_of_minimum(), self._problem_of_replication()) if text is not None
@@ -382,6 +399,17 @@ class TrainingSpec(Strict):
         if problems:
             raise ValueError("; ".join(problems))
         return self
+
+    def _problems_of_launcher(self) -> list[str]:
+        is_set = {
+            "checkpoint": self.checkpoint is not None,
+            "gradients": "gradients" in self.model_fields_set,
+            "allReduce.backend": self.all_reduce is not None and self.all_reduce.backend != "Auto",
+            "workers.collectGarbageEverySteps": self.workers.collect_garbage_every_steps is not None,
+            "workers.minReplicas": self.workers.min_replicas is not None,
+            "workers.replaceStragglers": self.workers.replace_stragglers is not None,
+        }
+        return [refusal(field) for field in is_set if is_set[field]] if self.ring else [NEEDS_RING]
 
     def _problem_of_minimum(self) -> str | None:
         least = self.workers.min_replicas
@@ -437,8 +465,18 @@ class TrainingSpec(Strict):
 
     @property
     def world_size(self) -> int:
-        """Return the total number of worker processes."""
+        """Return the number of workers that Paceline starts: ranks or, with the launcher Command, pods."""
         return self.workers.replicas * self.workers.processes
+
+    @property
+    def expected_ranks(self) -> int:
+        """Return the number of ranks to plan for. A command that starts them itself may choose another."""
+        return self.workers.replicas * self.workers.ranks
+
+    @property
+    def runs_command(self) -> bool:
+        """Return True if each pod's command starts the ranks, and Paceline only measures them."""
+        return self.workers.launcher is Launcher.COMMAND
 
     @property
     def ring(self) -> bool:
@@ -492,7 +530,7 @@ class TrainingSpec(Strict):
     @property
     def replaces_coordinator(self) -> bool:
         """Return True if a lost coordinator is restarted while the workers continue."""
-        return self.ring and self.run_policy.backoff_limit > 0
+        return self.ring and (self.runs_command or self.run_policy.backoff_limit > 0)
 
     @property
     def stores_results(self) -> bool:

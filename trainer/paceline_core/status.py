@@ -71,6 +71,13 @@ class StallStatus(Struct):
     hung: str = ""  # Ranges of ranks.
 
 
+class LauncherWarning(Struct, frozen=True):
+    """A way in which a job and its launcher do not fit together. `failures/launcher_hints.py` has the reasons."""
+
+    reason: str
+    message: str
+
+
 class TransferStatus(Struct):
     """The progress of a long save or restore."""
 
@@ -140,6 +147,7 @@ class WorkerStatus(Struct):
     kept_step: Count | None = None  # The step at which a replacement can resume.
     loss_not_finite: LossNotFinite | None = None
     memory: MemoryStatus | None = None  # It stays after the worker has died.
+    pod: Count | None = None  # With the launcher Command: the ordinal of its pod.
 
     @property
     def name(self) -> str:
@@ -178,6 +186,8 @@ class Lenient(Struct, kw_only=True):
         """Return the JSON object."""
         document: dict[str, Any] = msgspec.to_builtins(self)
         for worker in document.get("workers", ()):
+            if worker["pod"] is None:
+                del worker["pod"]
             if worker["memory"]:  # Readers limit a document's values, so those that have their default are left out.
                 worker["memory"] = {name: value for name, value in worker["memory"].items() if value}
         return document
@@ -192,6 +202,9 @@ class Document(Lenient, kw_only=True):
     loss_not_finite: LossNotFinite | None = None
     weights_not_finite: str | None = None  # The name of a non-finite tensor.
     gpu_unused: Count | None = None  # A worker that trains on the CPU, although it was given a GPU.
+    # With the launcher Command: the ranks that have been measured. While there is none, `workers` has the pods.
+    ranks: Count | None = None
+    launcher_warning: LauncherWarning | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""

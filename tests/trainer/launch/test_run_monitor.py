@@ -80,6 +80,9 @@ class SomeProcesses:
     def renew_certificates(self) -> None:
         """Do nothing."""
 
+    def launcher_hint(self, _: str) -> None:
+        """Return no hint."""
+
     def _dies(self, is_victim: bool) -> bool:
         self._left -= 1
         return is_victim and self._left < 0

@@ -13,6 +13,7 @@ from paceline.base.terminal.text import own_command, printable, printable_log_li
 from paceline.cli import download_command, follow, script_options
 from paceline.client import Client, Submission, TrainingInfo, code_upload, pod_settings
 from paceline_core.errors import SpecError
+from paceline_core.manifest.launcher import Launcher
 
 LONGEST = 2000  # Characters shown per line.
 COLUMNS = ("NAME", "PHASE", "WORKERS", "STEP", "PROGRESS", "SLOWEST", "REASON", "AGE")
@@ -20,7 +21,7 @@ download = download_command.download
 
 
 def submit(options: argparse.Namespace) -> int:
-    """Submit a script or a manifest."""
+    """Submit a script, a command or a manifest."""
     submission = _submission(options)
     if options.dry_run or options.list_files:
         return _preview(submission, options)
@@ -72,6 +73,7 @@ def suspend(options: argparse.Namespace) -> int:
     training = client.get(options.name)
     policy = training.resource["spec"].get("checkpoint") or {}
     saves = "checkpoint" in training.status if policy.get("optional") else policy
+    saves = saves or training.resource["spec"]["workers"].get("launcher") == Launcher.COMMAND  # It may do so itself.
     print(f"suspended {options.name}" + ("" if saves else "; without checkpoints, it will resume from step 0"))
     return 0
 
@@ -101,6 +103,8 @@ def _submission(options: argparse.Namespace) -> Submission:
     script = script_options.script_of(options)
     if script is None:
         submission = Submission.of_manifest(options.file, options.code, options.exclude or ())
+    elif isinstance(script, scripts.Command):
+        submission = Submission.of_command(script, options.code, options.exclude or ())
     else:
         submission = Submission.of_script(script, options.code, options.exclude or ())
     if options.follow:

@@ -22,7 +22,7 @@ def add(
     commands: "argparse._SubParsersAction[argparse.ArgumentParser]", given: Callable[[str], Path]
 ) -> argparse.ArgumentParser:
     """Add the commands, and return the parser of `submit`. `given` parses a file argument."""
-    submit = commands.add_parser("submit", help="run a script or a manifest in the cluster, without building an image")
+    submit = commands.add_parser("submit", help="run a script, command or manifest in the cluster, without a new image")
 
     def command(name: str, summary: str, function: str = "") -> argparse.ArgumentParser:
         return _with_cluster(commands.add_parser(name, help=summary), function or name, submit)
@@ -55,7 +55,7 @@ def add(
 def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -> None:
     option = submit.add_argument
     switch = partial(option, action=argparse.BooleanOptionalAction)
-    option("file", type=given, metavar="FILE", help="a script (.py), or a DistributedTraining in YAML")
+    script_options.add_file(submit, given, "a script (.py), or a DistributedTraining in YAML")
     option("--storage", metavar="URL", help="pvc://, s3://, gs:// or az:// location of code, checkpoints and results")
     shared = "mount this folder from the storage's volume in every worker"
     option("--shared-dir", action="append", metavar="DIR", help=shared)
@@ -115,7 +115,7 @@ def _with_cluster(
 def _without_defaults(options: argparse.Namespace) -> list[str]:
     """Return the options of `submit` whose defaults would contradict the command line."""
     return [
-        *(() if scripts.is_script(options.file) else OF_SCRIPTS),
+        *(script_options.NOT_FOR_COMMANDS if options.words else () if scripts.is_script(options.file) else OF_SCRIPTS),
         *(("resume", "fresh") if options.resume or options.fresh or options.resume_from else ()),
         *(("follow",) if options.dry_run or options.list_files else ()),
     ]

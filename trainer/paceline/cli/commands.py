@@ -38,6 +38,7 @@ EXAMPLES = (
     "examples:\n"
     "  paceline observe -- COMMAND    run a training with its own launcher, and say what slows it down\n"
     "  paceline run training.yaml     train on this machine and print the live page's URL\n"
+    "  paceline run -- COMMAND        the same for a command that starts its own ranks, such as torchrun\n"
     "  paceline submit train.py -f    send this folder to the cluster, train there and follow the logs\n"
     "  paceline download train        fetch the results of a training that was submitted with --storage\n"
     "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
@@ -107,12 +108,7 @@ def _parser() -> argparse.ArgumentParser:
     validate.set_defaults(command=_validate)
     observe_command.add_options(commands.add_parser("observe", help="diagnose a job that another launcher starts"))
     run = commands.add_parser("run", help="run a training on this machine")
-    run.add_argument(
-        "file",
-        type=_given,
-        metavar="FILE",
-        help="a script (.py) or a DistributedTraining in YAML; - reads standard input",
-    )
+    script_options.add_file(run, _given, "a script (.py) or a DistributedTraining in YAML; - reads standard input")
     run.add_argument("--replay", type=Path, metavar="RUN", help="folder of a run to reproduce exactly")
     run.add_argument(
         "--resume", metavar="RUN", help="resume from a run, with its options, or a checkpoint (a folder or URL)"
@@ -256,6 +252,12 @@ def _run(options: argparse.Namespace) -> int:
     from paceline.launch.local.run import run
     from paceline.training.checkpoint.storage.lookup import place_of
 
+    if options.words:
+        options.file = Path(scripts.program_of(options.words))
+        if refused := next((name for name in ("storage", "resume", "replay") if getattr(options, name)), None):
+            raise SpecError(
+                [f"--{refused} does not apply to a command, which saves and loads its own files; remove it"]
+            )
     if inherited := resume_options.inherit(options):
         standard_streams.say(printable(f"options of the resumed run: {shlex.join(inherited)}", LONGEST))
     text = _with_checkpoints(_manifest_text(options), options)
@@ -283,6 +285,7 @@ def _run(options: argparse.Namespace) -> int:
         timeouts=timeouts,
         resume_root=root_of(location) if location and location != resume else None,
         options=resume_options.given(options),
+        is_typed=bool(options.words),
     )
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731

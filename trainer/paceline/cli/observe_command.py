@@ -72,7 +72,7 @@ def observe(options: argparse.Namespace) -> int:
             start_new_session=True,
             preexec_fn=wrapped_command.die_with_parent,  # noqa: PLW1509
         )
-        command = wrapped_command.WrappedCommand(words, startup.with_hooks(environment))
+        command = wrapped_command.WrappedCommand(words, startup.for_measuring(environment))
     except OSError as error:
         raise SpecError([f"{words[0]}: cannot be started: {error.strerror}"]) from None
     code = command.wait()

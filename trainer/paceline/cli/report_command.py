@@ -85,7 +85,9 @@ def facts_of(snapshot: Snapshot, result: Result, training: DistributedTraining |
     """Collect the data for a run's report. Raises SpecError."""
     status = snapshot.status
     strategy = status.strategy if status else result.strategy or (training.spec.mode if training else "unknown")
-    size = training.spec.world_size if training else len(status.workers) if status else None
+    size = len(status.workers) if status else None
+    if training and not training.spec.runs_command:
+        size = training.spec.world_size
     steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.measures_lag)
     goodput = snapshot.goodput or (status.goodput if status else None)
     return Facts(strategy, status, goodput, steps, code=run.code(), is_observed=isinstance(run, ObservedRun))

@@ -1,40 +1,91 @@
-"""The options with which `run` and `submit` take a script instead of a manifest."""
+"""The options with which `run` and `submit` take a script or a command instead of a manifest."""
 
 import argparse
+import os
 import re
+import shutil
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
+from paceline.base import manifest
 from paceline.base.manifest import scripts
-from paceline.base.manifest.scripts import Script
+from paceline.base.manifest.scripts import Command, Script
 from paceline_core import modes
 from paceline_core.errors import SpecError
+from paceline_core.spec import KIND
 
 OPTIONS = ("workers", "strategy", "gpus", "cpus", "memory", "env", "collect_garbage_every")
+# The options that need Paceline's own launcher.
+NOT_FOR_COMMANDS = ("strategy", "collect_garbage_every", "checkpoint_every")
+MANIFEST_SUFFIXES = (".yaml", ".yml", ".json")
 SECONDS = {"s": 1, "m": 60, "h": 3600}
 QUANTITY = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(m|k|[KMGTPE]i|[MGTPE])?")
 
 
 class CommandParser(argparse.ArgumentParser):
-    """A subcommand's parser. If it takes a script, the words after `--` are the script's arguments."""
+    """A subcommand's parser. The words after `--` are a script's arguments or, if no file comes before, a command."""
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """Parse the command's own words. argparse cannot take more positionals after an option."""
         words = list(sys.argv[1:] if args is None else args)
-        end = words.index("--") if "--" in words else 0
-        if self.get_default("arguments") is None or not any(map(scripts.is_script, words[:end])):
-            return super().parse_known_args(words, namespace)
-        options, unknown = super().parse_known_args(words[:end], namespace)
-        options.arguments = words[end + 1 :]
+        end = words.index("--") if "--" in words else len(words)
+        own, rest = words[:end], words[end + 1 :]
+        takes_command = self.get_default("words") is not None
+        if self.get_default("arguments") is None or end == len(words):
+            options, unknown = super().parse_known_args(words, namespace)
+        elif takes_command and super().parse_known_args(own)[0].file is None:
+            has_file = bool(rest) and (scripts.is_script(rest[0]) or (len(rest) == 1 and _is_manifest(rest[0])))
+            options, unknown = super().parse_known_args([*own, "--", rest[0]] if has_file else own, namespace)
+            options.arguments = (rest[1:] or ()) if has_file else ()
+            options.words = () if has_file else rest
+        elif any(map(scripts.is_script, own)):
+            options, unknown = super().parse_known_args(own, namespace)
+            options.arguments = rest
+        else:
+            options, unknown = super().parse_known_args(words, namespace)
+        if takes_command and options.file is None and not options.words and "_ARGCOMPLETE" not in os.environ:
+            self.error("the following arguments are required: FILE, or -- COMMAND")
+        if takes_command and unknown and not os.path.exists(options.file or ".") and shutil.which(options.file):
+            self.error(f"{options.file} is a program; to run a command, put -- before it")
         return options, unknown
+
+
+def _is_manifest(word: str) -> bool:
+    """Return True if a lone word after `--` names a manifest and not a program. A pipe is not read."""
+    path = Path(word)
+    if word == "-" or path.suffix in MANIFEST_SUFFIXES:
+        return True
+    with suppress(OSError):
+        if not path.is_file():
+            return path.exists() and not path.is_dir()
+        with path.open("rb") as file:
+            start = file.read(manifest.MAX_BYTES)
+        return not start.startswith((b"#!", b"\x7fELF")) and KIND.encode() in start
+    return False
+
+
+def add_file(parser: argparse.ArgumentParser, given: Callable[[str], Path], text: str) -> None:
+    """Add the argument that names a script or a manifest, and in whose place a command may follow `--`."""
+    parser.add_argument("file", nargs="?", type=given, metavar="FILE", help=text)
+    parser.usage = "%(prog)s [OPTION ...] FILE [-- ARGUMENT ...]\n       %(prog)s [OPTION ...] -- COMMAND ..."
+    parser.description = (
+        "With a script, Paceline starts one process for each rank. A COMMAND, such as torchrun or a shell script, runs "
+        "once in each pod and starts its own ranks, which Paceline measures."
+    )
+    parser.set_defaults(words=())
 
 
 def add(parser: argparse.ArgumentParser, in_cluster: bool) -> None:
     """Add the options that describe a script's training."""
-    group = parser.add_argument_group("with a script", "Put the script's own arguments after --.")
+    takes_command = parser.get_default("words") is not None
+    title = "with a script or a command" if takes_command else "with a script"
+    group = parser.add_argument_group(title, "Put a script's own arguments after --.")
     workers = f"number of workers{' (pods)' * in_cluster} for a script (default: {scripts.DEFAULT_WORKERS})"
+    workers += ", or of pods for a command (default: 1)" * takes_command
     group.add_argument("--workers", type=count, metavar="N", help=workers)
     strategy = f"{modes.either()} (default: {scripts.DEFAULT_STRATEGY})"
     group.add_argument("--strategy", choices=modes.names(), metavar="NAME", help=strategy)
@@ -57,9 +108,16 @@ def add_checkpoint_interval(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--checkpoint-every", type=interval, metavar="N|TIME", help=text)
 
 
-def script_of(options: argparse.Namespace) -> Script | None:
-    """Return the script that the options describe, or None if they name a manifest. Raises SpecError."""
+def script_of(options: argparse.Namespace) -> Script | Command | None:
+    """Return the script or command that the options describe, or None if they name a manifest. Raises SpecError."""
     given = {name: value for name in OPTIONS if (value := getattr(options, name, None)) is not None}
+    if getattr(options, "words", None):
+        if refused := next((name for name in NOT_FOR_COMMANDS if getattr(options, name)), None):
+            flag = refused.replace("_", "-")
+            raise SpecError([f"--{flag} does not apply to a command, which Paceline only measures; remove it"])
+        given.pop("collect_garbage_every", None)
+        given["env"] = dict(given.get("env", ()))
+        return Command(options.words, **given)
     if not scripts.is_script(options.file):
         if given:
             flag = next(iter(given)).replace("_", "-")

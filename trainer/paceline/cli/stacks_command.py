@@ -28,7 +28,9 @@ def print_stacks(source: TrainingSource) -> None:
             if isinstance(answer, str):
                 problems.append(answer)
             else:
-                found |= {worker: own for worker, own in answer.items() if f"{WORKER}{worker}" == process.replica}
+                # A pod of the launcher Command answers for all its ranks. Nobody can overrule a worker's own answer.
+                own = {worker: each for worker, each in answer.items() if f"{WORKER}{worker}" == process.replica}
+                found = answer | found | own
     if not found:
         raise SpecError([f"{source.name}: {problem}" for problem in problems[:SHOWN] or ["no worker has a stack"]])
     print("\n\n".join("\n".join(stacks.lines([group])) for group in stacks.grouped(found)))

@@ -8,7 +8,7 @@ Example:
     print(client.wait(name).phase, client.download(name).folder)
 """
 
-from paceline.base.manifest.scripts import Script
+from paceline.base.manifest.scripts import Command, Script
 from paceline.client.results import Downloaded
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
@@ -16,4 +16,4 @@ from paceline.client.trainings import Client
 from paceline.launch.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 
-__all__ = ["Client", "Downloaded", "Script", "SpecError", "StoredTraining", "Submission", "TrainingInfo"]
+__all__ = ["Client", "Command", "Downloaded", "Script", "SpecError", "StoredTraining", "Submission", "TrainingInfo"]

@@ -11,7 +11,7 @@ from pydantic import Field, ValidationError
 from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
 from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.reports.sources import local_process
-from paceline.diagnosis.reports.sources.training_source import Process, Snapshot
+from paceline.diagnosis.reports.sources.training_source import Process, Snapshot, check_page
 from paceline.diagnosis.reports.status_answer import Answer, Clean, Number
 from paceline_core.bounds import MAX_NAMES
 from paceline_core.errors import SpecError
@@ -127,6 +127,7 @@ class ClusterTraining:
             what = page.removesuffix("s") + "s"
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
+        check_page(self.name, spec, page)
         return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
 
     def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[..., Any]:

@@ -12,7 +12,7 @@ from pathspec import GitIgnoreSpec
 
 from paceline.base import manifest
 from paceline.base.manifest import scripts
-from paceline.base.manifest.scripts import Script
+from paceline.base.manifest.scripts import Command, Script
 from paceline.client import code_delivery, pod_settings
 from paceline.client import shared_dirs as sharing
 from paceline.client.code_files import CodeFiles
@@ -65,6 +65,20 @@ class Submission:
             raise _not_sent(path)
         document = replace(script, path=located.relative_to(files.folder)).manifest()
         return cls(document, files, private_variables=tuple(script.env))
+
+    @classmethod
+    def of_command(cls, command: Command, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
+        """Return the submission for a command that starts its own ranks.
+
+        Args:
+            command: The command and the size of its training. It runs in the folder that is sent.
+            code: The folder to send. The default is the current directory.
+            exclude: Patterns, as in .gitignore, of files to leave out.
+        """
+        document = command.manifest()
+        files = CodeFiles.of(Path(code or Path.cwd()), exclude)
+        _check_script(pod_settings.trainer_of(document), files)
+        return cls(document, files, private_variables=tuple(command.env))
 
     @classmethod
     def of_manifest(cls, file: str | Path, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:

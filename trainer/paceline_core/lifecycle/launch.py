@@ -20,6 +20,7 @@ SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this o
 RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
 # Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
 NEWEST = "newest"
+LAUNCHER = PREFIX + "LAUNCHER"  # Set for the processes of a command that starts its own ranks.
 
 
 class Role(StrEnum):
@@ -62,6 +63,7 @@ class Launch:
     needs_dry_runs: bool = (
         False  # Each epoch that a resume skips yields one dry-run batch, which does not affect training.
     )
+    rendezvous: str = ""  # With the launcher Command: the address of torch's own rendezvous, at worker 0.
     extra: Mapping[str, str] = field(default_factory=dict)  # Additional variables, passed through.
     timeouts: Timeouts = field(default_factory=Timeouts)
 
@@ -147,13 +149,16 @@ class Launch:
     def of_replica(self, ordinal: int, incarnation: int) -> dict[str, str]:
         """Return the variables that differ between the replicas of one role."""
         own = {PREFIX + "ORDINAL": str(ordinal), PREFIX + "INCARNATION": str(incarnation)}
-        ranks = ("RANK", "GROUP_RANK")  # GROUP_RANK is the node rank, which Lightning reads.
+        # GROUP_RANK is the node rank, which Lightning reads.
+        ranks = ("RANK", "PET_NODE_RANK" if self.spec.runs_command else "GROUP_RANK")
         return own | (dict.fromkeys(ranks, str(ordinal)) if self.role is Role.WORKER and self.spec.ring else {})
 
     def _rendezvous(self) -> dict[str, str]:
         """Return torchrun's variables, for a script that calls torch.distributed.init_process_group itself."""
         if self.role is not Role.WORKER or not self.spec.ring:
             return {}
+        if self.spec.runs_command:
+            return self._of_kubeflow()
         host, _, port = self.servers[0].rpartition(":")
         return {
             "WORLD_SIZE": str(self.world_size),
@@ -161,6 +166,28 @@ class Launch:
             "LOCAL_WORLD_SIZE": "1",
             "MASTER_ADDR": host,
             "MASTER_PORT": port,
+        }
+
+    def _of_kubeflow(self) -> dict[str, str]:
+        """Return the variables of a PyTorchJob's pod, in which RANK counts pods.
+
+        WORLD_SIZE counts pods too, unless the number of processes is given. See pkg/controller.v1/pytorch/envvar.go in
+        kubeflow/training-operator. Kubeflow's default, `auto`, would start one process for each of the node's CPUs in
+        a pod without GPUs, so it is used only if a ResourceClaim hides their number.
+        """
+        workers = self.spec.workers
+        is_auto = workers.processes_per_replica == "Auto"
+        host, _, port = self.rendezvous.rpartition(":")
+        return {
+            "MASTER_ADDR": host,
+            "MASTER_PORT": port,
+            "WORLD_SIZE": str(workers.replicas if is_auto else self.spec.expected_ranks),
+            "PET_MASTER_ADDR": host,
+            "PET_MASTER_PORT": port,
+            "PET_NNODES": str(workers.replicas),
+            "PET_NPROC_PER_NODE": "auto"
+            if is_auto and workers.has_devices and not workers.gpus
+            else str(workers.ranks),
         }
 
     @classmethod

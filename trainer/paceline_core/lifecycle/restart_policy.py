@@ -13,6 +13,7 @@ BATCH_NEEDED = errors.BatchNeeded.__name__
 DECLARED_LOST = errors.PlaceTaken.__name__
 CHECKPOINT_SKIPPED = errors.CheckpointSkipped.__name__
 RESULTS_NOT_SAVED = errors.ResultsNotSaved.__name__
+COMMAND_FAILED = "CommandFailed"  # With the launcher Command. The message is a whole explanation.
 NEEDS_REPLACEMENT = (QUARANTINED, BATCH_NEEDED, DECLARED_LOST)  # The worker exited in order to be replaced.
 # These recur in every attempt. StoreRefused does not, because credentials may become valid again.
 PERMANENT = ("ModelMismatch", "UsageError", "LaunchError", "WeightsDiffer", "NotFinite", RESULTS_NOT_SAVED)

@@ -58,7 +58,8 @@ class RunPolicy(Strict):
         default=600,
         gt=0,
         le=LONGEST_SECONDS,
-        description="Timeout for all processes to join, in seconds. Default: 600.",
+        description="Timeout for all processes to join once the first worker has, in seconds. If no worker joins "
+        "within it, the training only gets a warning. Default: 600.",
     )
     max_avoided_nodes: int = Field(
         default=8,

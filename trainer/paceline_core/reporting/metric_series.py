@@ -43,7 +43,7 @@ class Metric:
 def level(spec: TrainingSpec) -> Level:
     """Return the effective level: the configured one or, for Auto, the most detailed one that fits the world size."""
     configured = spec.observability.level
-    return fitting_level(spec.world_size) if configured is Level.AUTO else configured
+    return fitting_level(spec.expected_ranks) if configured is Level.AUTO else configured
 
 
 def fitting_level(world_size: int) -> Level:
@@ -57,7 +57,7 @@ def why(spec: TrainingSpec) -> str:
     """Return an explanation of why the effective level was chosen."""
     if spec.observability.level is not Level.AUTO:
         return "set by observability.level"
-    workers = f"{spec.world_size} worker{'s' if spec.world_size > 1 else ''}"
+    workers = f"{spec.expected_ranks} worker{'s' if spec.expected_ranks > 1 else ''}"
     return f"chosen for {workers}: up to {DETAILED_WORKERS} Detailed, up to {STANDARD_WORKERS:,} Standard"
 
 

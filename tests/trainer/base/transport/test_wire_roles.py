@@ -114,7 +114,7 @@ def test_connection_requires_the_matching_role(attacked: Attacked) -> None:
                     "worker-0",
                     "worker",
                     "worker",
-                ) and kind.name != "inquiry"
+                ) and kind.name not in ("inquiry", "launcher", "ranks")  # Only coordinators serve these.
                 assert taken == may, (certificate, kind.name, claimed_role)
     assert refused(attacked.served) > 50
 

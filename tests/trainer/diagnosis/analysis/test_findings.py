@@ -90,7 +90,7 @@ def test_verdict_and_summary_follow_from_the_findings():
     assert (current["verdict"]["worker"], current["verdict"]["cause"]) == (1, "compute")
     assert current["verdict"]["cost"] == pytest.approx(2 / 3)
     assert [worker["verdicts"] for worker in current["workers"]] == [[], *[["makes the others wait"]] * 2]
-    assert status.summary(plane)["findings"][0]["workers"] == "worker-1 and worker-2"
+    assert status.summary(status.current(plane))["findings"][0]["workers"] == "worker-1 and worker-2"
 
 
 def test_straggler_changes_once_another_worker_is_clearly_slower():

@@ -55,7 +55,7 @@ def watched(tmp_path: Path, plane) -> WatchPage:
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/worker-1.log").write_text("a line\nand \x1b[31manother\n")
     (tmp_path / "endpoints.json").write_text(json.dumps({"watch": f"http://127.0.0.1:1/{KEY}/"}))
-    return WatchPage(plane.launch, partial(status.current, plane), plane.history)
+    return WatchPage(plane.launch, partial(status.current, plane), lambda: plane.history)
 
 
 def get(address: tuple[str, int], path: str, host: str = "127.0.0.1") -> tuple[int, str]:

@@ -1,4 +1,4 @@
-"""Generate the manifest for a script, so that `paceline run` and `paceline submit` need no YAML."""
+"""Generate the manifest for a script or a command, so that `paceline run` and `paceline submit` need no YAML."""
 
 import os
 import re
@@ -14,6 +14,7 @@ from paceline.version import __version__
 from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.manifest import validation
+from paceline_core.manifest.launcher import Launcher
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
 from paceline_core.spec import API_VERSION, KIND, MEMBERS, SERVERS_FIELD, is_ring
 
@@ -85,11 +86,6 @@ class Script:
 
     def manifest(self) -> dict[str, Any]:
         """Return a DistributedTraining that is named after the script. Raises SpecError."""
-        if (match := re.fullmatch(r"([0-9]*\.?[0-9]+)m?", str(self.memory))) and float(match[1]) < LEAST_MEMORY:
-            units = f"{match[1]}Gi or {match[1]}Mi"
-            raise SpecError(
-                [f"--memory {self.memory} counts bytes, and is too little to start; give a unit, as in {units}"]
-            )
         in_ring = modes.mode(self.strategy).ring
         spec: dict[str, Any] = {"topology": next(str(name) for name in MEMBERS if is_ring(name) == in_ring)}
         if not in_ring:
@@ -97,31 +93,66 @@ class Script:
         spec["workers"] = {"replicas": self.workers}
         if self.collect_garbage_every is not None:
             spec["workers"]["collectGarbageEverySteps"] = self.collect_garbage_every
-        spec["workers"]["template"] = {"spec": self._pod()}
-        document = {
-            "apiVersion": API_VERSION,
-            "kind": KIND,
-            "metadata": {"name": name_of(Path(self.path).stem)},
-            "spec": spec,
-        }
-        validation.training(document)
-        return document
-
-    def _pod(self) -> dict[str, Any]:
         path = Path(self.path).as_posix()
         words = ["python", f"./{path}" if path.startswith("-") else path, *self.arguments]
-        container: dict[str, Any] = {
-            "name": TRAINER_CONTAINER,
-            "image": default_image(),
-            "command": [_literal(word) for word in words],
-        }
-        if self.env:
-            container["env"] = [{"name": name, "value": _literal(value)} for name, value in self.env.items()]
-        wanted = {GPU: self.gpus, "cpu": self.cpus, "memory": self.memory}
-        if limits := {name: amount for name, amount in wanted.items() if amount}:
-            container["resources"] = {"limits": limits}
-        tolerations = [{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}]
-        return {"containers": [container], **({"tolerations": tolerations} if self.gpus else {})}
+        return _training(Path(self.path).stem, spec, words, self)
+
+
+@dataclass(frozen=True)
+class Command:
+    """A command that starts its own ranks, such as torchrun, and the size of its training.
+
+    Attributes:
+        words: The program and its arguments. It runs once in each pod, with Kubeflow's variables.
+        workers: The number of worker pods.
+        gpus: NVIDIA GPUs per worker pod.
+        cpus: CPUs per worker pod, as a Kubernetes quantity.
+        memory: Memory per worker pod, as a Kubernetes quantity.
+        env: The workers' environment variables.
+    """
+
+    words: Sequence[str]
+    workers: int = 1
+    gpus: int = 0
+    cpus: str | None = None
+    memory: str | None = None
+    env: Mapping[str, str] = field(default_factory=dict)
+
+    def manifest(self) -> dict[str, Any]:
+        """Return a DistributedTraining that is named after the command's script or program. Raises SpecError."""
+        if not self.words:
+            raise SpecError(["the command is empty; give a program, as in: torchrun train.py"])
+        workers = {"replicas": self.workers, "launcher": str(Launcher.COMMAND)}
+        spec = {"topology": next(str(name) for name in MEMBERS if is_ring(name)), "workers": workers}
+        return _training(re.sub(r"\.(py|sh)$", "", program_of(self.words)), spec, self.words, self)
+
+
+def _training(name: str, spec: dict[str, Any], words: Sequence[str], size: Script | Command) -> dict[str, Any]:
+    """Return the DistributedTraining with this spec, to which the workers' template is added. Raises SpecError."""
+    if (match := re.fullmatch(r"([0-9]*\.?[0-9]+)m?", str(size.memory))) and float(match[1]) < LEAST_MEMORY:
+        units = f"{match[1]}Gi or {match[1]}Mi"
+        raise SpecError(
+            [f"--memory {size.memory} counts bytes, and is too little to start; give a unit, as in {units}"]
+        )
+    spec["workers"]["template"] = {"spec": _pod(words, size)}
+    document = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name_of(name)}, "spec": spec}
+    validation.training(document)
+    return document
+
+
+def _pod(words: Sequence[str], size: Script | Command) -> dict[str, Any]:
+    container: dict[str, Any] = {
+        "name": TRAINER_CONTAINER,
+        "image": default_image(),
+        "command": [_literal(word) for word in words],
+    }
+    if size.env:
+        container["env"] = [{"name": name, "value": _literal(value)} for name, value in size.env.items()]
+    wanted = {GPU: size.gpus, "cpu": size.cpus, "memory": size.memory}
+    if limits := {name: amount for name, amount in wanted.items() if amount}:
+        container["resources"] = {"limits": limits}
+    tolerations = [{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}]
+    return {"containers": [container], **({"tolerations": tolerations} if size.gpus else {})}
 
 
 def add_checkpoints(document: dict[str, Any], to: str | None, every: int | timedelta | None) -> None:
@@ -134,7 +165,7 @@ def add_checkpoints(document: dict[str, Any], to: str | None, every: int | timed
     if every is not None:
         interval = {"everySteps": every} if isinstance(every, int) else {"everySeconds": every.total_seconds()}
         own = {name: value for name, value in own.items() if not name.startswith("every")} | interval if every else {}
-    elif to is not None and not own:
+    elif to is not None and not own and spec["workers"].get("launcher") != Launcher.COMMAND:
         own = {"everySeconds": CHECKPOINT_SECONDS, "optional": True}
     if own:
         spec["checkpoint"] = own | ({"to": to} if to is not None and not own.get("to") else {})

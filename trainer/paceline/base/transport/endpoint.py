@@ -1,6 +1,7 @@
 """Listen, connect, and identify a peer by its certificate."""
 
 import ipaddress
+import select
 import socket
 import ssl
 import time
@@ -19,6 +20,9 @@ RETRY_SECONDS = 0.05
 LONGEST_RETRY_SECONDS = 2.0
 RETRY_SHARE = 0.05
 MOVED_SECONDS = 1.0  # The pause before retrying an address at which a different process answered.
+# The query VALIDATE and its magic number, from torch/csrc/distributed/c10d/TCPStoreBackend.hpp.
+TORCH_STORE = b"\0" + (0x3C85F7CE).to_bytes(4, "little")
+FIRST_BYTES_MILLISECONDS = 200
 HANDSHAKE_SECONDS = 10.0
 
 
@@ -77,6 +81,18 @@ def secured(raw: socket.socket, tls: ServerContext | None) -> socket.socket:
     except (OSError, ValueError) as error:  # The connection has already ended.
         raw.close()
         raise ProtocolError("no_credential", f"no connection: {error}") from error
+
+
+def is_torch_store(connection: socket.socket) -> bool:
+    """Return True if an accepted connection starts as torch's TCPStore does. Nothing is read from it."""
+    try:
+        poll = select.poll()
+        poll.register(connection, select.POLLIN)
+        is_readable = bool(poll.poll(FIRST_BYTES_MILLISECONDS))
+        # This bypasses TLS, whose handshake has not begun.
+        return is_readable and socket.socket.recv(connection, len(TORCH_STORE), socket.MSG_PEEK) == TORCH_STORE
+    except (OSError, ValueError):
+        return False
 
 
 def shake_hands(connection: socket.socket, training: bytes) -> tuple[Channel, frozenset[str] | None]:

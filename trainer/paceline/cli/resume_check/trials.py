@@ -21,6 +21,7 @@ from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest import validation
+from paceline_core.manifest.launcher import COMMAND
 from paceline_core.result import Result
 from paceline_core.spec import SERVERS_FIELD
 
@@ -108,6 +109,8 @@ class Trials:
         self._timeouts = timeouts
         self._show = show
         original = manifest.one(written, file).spec
+        if original.runs_command:
+            raise SpecError([f"{file}: the check needs Paceline's checkpoints, which {COMMAND} does not have"])
         self._document = copy.deepcopy(manifest.document(written, file))
         spec = self._document["spec"]
         self.world_size = original.world_size

@@ -17,14 +17,12 @@ from paceline.diagnosis.observe.job_statistics import JobStatistics
 from paceline.diagnosis.observe.log_reader import LogReader
 from paceline.diagnosis.observe.outcome import Conclusion
 from paceline.diagnosis.observe.publisher import FORMAT, Publisher, reset
-from paceline.diagnosis.observe.rank_logs import LogName, Record
+from paceline.diagnosis.observe.rank_logs import LogName
+from paceline.diagnosis.observe.rank_metrics import RankMetrics
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.reports import code_profile
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT, STATUS
 from paceline.diagnosis.stalls import stacks
-from paceline.diagnosis.telemetry import metrics
-from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline.version import __version__
 from paceline_core.errors import SpecError
 from paceline_core.reporting.number_ranges import worker_names
 from paceline_core.result import Result
@@ -69,8 +67,8 @@ class Attempt:
         self.world_size = world_size
         self.may_grow = rank_logs.claim(self._folder, 0, settings.observer).is_symlink()  # It has no process group.
         self._description = Job.observed(settings.name, world_size, self.may_grow and world_size > 1, started)
-        self.metrics = metrics.of_worker(settings.name, 0, self._description.level)
-        self._own: dict[int, Instruments] = {}  # The exported metrics of this observer's ranks.
+        self._exported = RankMetrics(settings.name, self._description.level)
+        self.metrics = self._exported.instruments
         self._waits_until: float | None = now + GRACE_SECONDS  # None once reading has started.
         self._readers: dict[int, LogReader] = {}
         self.observers: dict[int, str] = {}  # Of the ranks that have a log.
@@ -87,11 +85,9 @@ class Attempt:
 
     def conclude(self, commands: Mapping[str, CommandEnd]) -> Conclusion:
         """Return the outcome and its explanation, as far as this observer knows the ranks."""
-        if (job := self.job) is None:
+        if self.job is None:
             return outcome.conclude({}, self.observers, commands)
-        job.find_stall(time.monotonic(), self.observers, commands)
-        stall = job.stall.explanation if job.stall else None
-        return outcome.conclude(job.processes(job.reports(self.observers, commands)), self.observers, commands, stall)
+        return self.job.conclude(time.monotonic(), self.observers, commands)
 
     @property
     def has_steps(self) -> bool:
@@ -210,21 +206,10 @@ class Attempt:
             self._warn("some steps are left out, because the ranks wrote them faster than they were analyzed")
         for record in records:
             if self._exports(reader.name):
-                self._export(rank, record)
+                self._exported.add(rank, record)
             if self.job is not None:
                 self.job.add(rank, record, now)
                 self._publisher.add_steps(rank, record.steps)
-
-    def _export(self, rank: int, record: Record) -> None:
-        if rank not in self._own:
-            self._own[rank] = self.metrics.labeled(self._settings.name, str(rank))
-        instruments = self._own[rank]
-        metrics.count_steps(instruments, record.steps)
-        instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
-        if record.facts is not None and record.software is not None:
-            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.facts.node or "")))
-            if record.facts.throttled is not None:
-                instruments.set(metrics.THROTTLED, record.facts.throttled)
 
     def _files(self, job: JobStatistics, status: Status) -> dict[str, Any]:
         idle = stacks.grouped({rank: report.stacks for rank, report in job.idle.items()})

@@ -39,20 +39,25 @@ class CommandEnd(msgspec.Struct):
         return self.signal in INTERRUPTS or self.exit_code - 128 in INTERRUPTS
 
 
-def of_command(settings: Settings, exit_code: int, received: int) -> CommandEnd:
-    """Return the end of this observer's command."""
-    notes: list[Note] = []
+def read_notes(settings: Settings) -> list[Note]:
+    """Return the notes of this observer's processes, oldest first, or none if they cannot be read."""
     path = Path(settings.notes)
     with suppress(OSError, SpecError, msgspec.DecodeError):
         data = bounded_reading.read_regular(path.parent, path.name, MAX_BYTES) if settings.notes else None
-        notes = msgspec.json.Decoder(Note).decode_lines(data or b"") if exit_code else []
+        return msgspec.json.Decoder(Note).decode_lines(data or b"")
+    return []
+
+
+def of_command(settings: Settings, exit_code: int, received: int) -> CommandEnd:
+    """Return the end of this observer's command."""
+    notes = read_notes(settings) if exit_code else []
     latest = next((each.restart for each in reversed(notes) if each.restart), "")
     # A rank may have started a Python process that failed earlier, and a launcher has no rank of its own.
     codes = {each.rank: each.end for each in notes if each.restart is None}
     ranks = {each.rank: each.end for each in notes if each.restart == latest and (latest or not codes)}
     for rank, end in codes.items():
         ranks[rank] = merged(ranks.get(rank), end)
-    return CommandEnd(exit_code, received, platform.node(), ranks)
+    return CommandEnd(exit_code, received, settings.node or platform.node(), ranks)
 
 
 def merged(own: ProcessEnd | None, seen: ProcessEnd) -> ProcessEnd:

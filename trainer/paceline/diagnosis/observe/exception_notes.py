@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline.base.files import private_writing
@@ -29,19 +29,27 @@ class Note:
     rank: bounds.Count
     end: ProcessEnd
     restart: str | None = None  # torchrun's count of restarts. It is None in a launcher's note.
+    # These can hold secrets, and are kept only if the settings say that the note is private.
+    message: str = ""
+    traceback: str = ""
 
 
-def note(error: BaseException, settings: Settings) -> None:
-    """Note the exception that ends this process. Raises OSError."""
+def note(error: BaseException, settings: Settings, rank: int | None = None) -> None:
+    """Note the exception that ends this process, which has `rank` in its process group if known. Raises OSError."""
+    notes = list(_notes(error, rank))
+    if settings.is_private and len(notes) == 1 and notes[0].restart is not None:
+        described = failure.describe(error)
+        notes = [replace(notes[0], message=str(described["message"]), traceback=str(described["traceback"]))]
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
     with os.fdopen(os.open(settings.notes, flags, private_writing.FILE), "wb") as file:
-        file.write(b"".join(map(json_line, _notes(error))))
+        file.write(b"".join(map(json_line, notes)))
 
 
-def _notes(error: Any) -> Iterator[Note]:
+def _notes(error: Any, own_rank: int | None) -> Iterator[Note]:
     if not type(error).__module__.startswith(("torch.distributed.elastic", "torch.multiprocessing")):
-        rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0"
-        yield Note(int(rank), failure.end_of(error), os.environ.get("TORCHELASTIC_RESTART_COUNT", ""))
+        if own_rank is None:
+            own_rank = int(os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0")
+        yield Note(own_rank, failure.end_of(error), os.environ.get("TORCHELASTIC_RESTART_COUNT", ""))
     elif hasattr(error, "get_first_failure"):
         _, first = error.get_first_failure()
         for rank, each in error.failures.items():

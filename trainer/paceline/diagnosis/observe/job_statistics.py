@@ -9,12 +9,14 @@ from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.observe import outcome
 from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.outcome import Conclusion
 from paceline.diagnosis.observe.rank_logs import Record
 from paceline.diagnosis.reports.step_history import StepHistory
 from paceline.diagnosis.stalls import verdict
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.verdict import Stall
 from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core.failures import stalls
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import ProcessEnd
@@ -31,10 +33,15 @@ MISSING = (
 
 
 class JobStatistics:
-    """The statistics of one attempt, whose `Roster` it is too. Times are from time.monotonic."""
+    """The statistics of one attempt, whose `Roster` it is too. Times are from time.monotonic.
 
-    def __init__(self, job: Job, stall_seconds: float) -> None:
-        self.metrics = metrics.of_server(job.name, 0, job.level)
+    It creates its own metrics and keeps no step log, unless it is given them.
+    """
+
+    def __init__(
+        self, job: Job, stall_seconds: float, instruments: Instruments | None = None, log: StepLog | None = None
+    ) -> None:
+        self.metrics = instruments or metrics.of_server(job.name, 0, job.level)
         self.left_out = set[int]()
         self.ended: dict[int, ProcessEnd] = {}
         self.idle: dict[int, IdleReport] = {}
@@ -47,8 +54,8 @@ class JobStatistics:
         self._idle_at: dict[int, float] = {}
         self._nodes: dict[int, str | None] = {}
         self._is_silent = False  # No log grows.
-        self._history = StepHistory(job.world_size)
-        self.measured = TrainingStatistics(job, self.metrics, self, self._history, StepLog(None))
+        self.history = StepHistory(job.world_size)
+        self.measured = TrainingStatistics(job, self.metrics, self, self.history, log or StepLog(None))
 
     def is_training(self, worker: int) -> bool:
         """Return True if the rank's log is growing."""
@@ -145,6 +152,12 @@ class JobStatistics:
             workers = outcome.with_ends(self.processes(reports), observers, commands)
             self.stall = verdict.find(list(workers.values()), reports, limit, is_at_rest=True)
 
+    def conclude(self, now: float, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> Conclusion:
+        """Return the outcome and its explanation. `observers` are those of the ranks that have a log."""
+        self.find_stall(now, observers, commands)
+        stall = self.stall.explanation if self.stall else None
+        return outcome.conclude(self.processes(self.reports(observers, commands)), observers, commands, stall)
+
     def notices(self) -> list[str]:
         """Return sentences about the ranks that the statistics lack."""
         notices = []
@@ -166,7 +179,7 @@ class JobStatistics:
         for entry in status.workers:
             entry.state = states.get(entry.worker, "training")
             entry.done = entry.worker in self.ended
-        status.updates_a_second = self._history.updates_a_second
+        status.updates_a_second = self.history.updates_a_second
         status.finished = is_finished
         status.missing = tuple(sorted(self._missing))
         status.stall = self.stall.status() if self.stall else None

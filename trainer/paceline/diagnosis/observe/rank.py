@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from paceline.base._torch import device as devices
 from paceline.base._torch.exit_code import Exits
-from paceline.diagnosis._torch import flight_recorder
+from paceline.diagnosis._torch import flight_recorder, thread_stacks
 from paceline.diagnosis.observe import rank_logs
 from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogName, LogWriter, Record
 from paceline.diagnosis.observe.settings import VARIABLE, Settings
@@ -31,6 +31,7 @@ from paceline.diagnosis.probe.script_hooks import ScriptHooks, TrainedModel
 from paceline.diagnosis.probe.step_record import StepRecords
 from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
+from paceline.diagnosis.stalls import own_stacks
 from paceline.diagnosis.stalls.idle_watch import IdleWatch, thread_to_show
 from paceline_core.diagnosis import samples
 from paceline_core.failures.states import ProcessEnd
@@ -58,8 +59,10 @@ class ObservedRank:
         self._listing.start()
         self._listing.join(START_SECONDS)
         neighbours = os.environ.get("LOCAL_WORLD_SIZE", "")
-        self.machine = MachineState(platform.node(), max(1, int(neighbours)) if neighbours.isdigit() else 1)
+        self._node = self._settings.node or platform.node()
+        self.machine = MachineState(self._node, max(1, int(neighbours)) if neighbours.isdigit() else 1)
         self._probe = Probe.on(self.machine, (), self._settings.samples_stacks)
+        self.rank: int | None = None  # In its process group, once it trains in one.
         self._steps = 0
         self._optimizer_calls = 0
         self._queues_until = 0.0
@@ -72,6 +75,7 @@ class ObservedRank:
         in_group = dist.is_available() and dist.is_initialized()
         rank, world_size = (dist.get_rank(), dist.get_world_size()) if in_group else (0, 1)
         if world_size > 1:
+            self.rank = rank
             os.environ.pop(VARIABLE, None)  # Its children, such as loaders, are not ranks.
         if world_size == 1 or model.wrapper is None or dist.get_world_size(model.wrapper.process_group) != world_size:
             observer.inputs.stop()  # Workers that hold different parts of a model may share their batches.
@@ -123,7 +127,7 @@ class ObservedRank:
     def _write_until_exit(self, name: LogName, training_thread: int) -> None:
         """Write a record in each period. An error of the folder may pass."""
         seconds = min(IDLE_SECONDS, self._settings.stall_seconds / 2)
-        watch = IdleWatch(self._observer.clock, self._probe.sampler.loaders, platform.node(), seconds)
+        watch = IdleWatch(self._observer.clock, self._probe.sampler.loaders, self._node, seconds)
         place = (self._previous_attempt, name) if name.world_size > 1 else None
         writer = None
         has_warned = is_last = False
@@ -145,8 +149,10 @@ class ObservedRank:
         steps, _ = self._reporter.take(everything=True)
         facts, sampled = self._reporter.take_details(is_last)
         other_work = self._optimizer_calls, self._observer.clock.last_evaluation
-        _, idle = watch.poll(thread_to_show(training_thread), True, other_work)
-        yield Record(steps[:RECORD_STEPS], facts, sampled, idle, self._software if facts else None)
+        thread = thread_to_show(training_thread)
+        _, idle = watch.poll(thread, True, other_work)
+        stacks = own_stacks.select(thread_stacks.of_all_threads(), thread) if self._settings.is_private else None
+        yield Record(steps[:RECORD_STEPS], facts, sampled, idle, self._software if facts else None, stacks=stacks)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])
         if is_last:

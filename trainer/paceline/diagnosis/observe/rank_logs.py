@@ -43,6 +43,7 @@ class Record:
     is_last: bool = False
     end: ProcessEnd | None = None  # In the last record of a rank that fails.
     worker: dict[str, Any] | None = None  # The facts, as 0.3.0 and earlier wrote them.
+    stacks: Any = None  # Of a rank that makes progress too, in a private folder. Readers check them with `stacks.read`.
 
 
 class LogName(NamedTuple):

@@ -24,6 +24,8 @@ class Settings:
     metrics_port: int | None = None
     program: str = ""  # The title of the report and the live page.
     notes: str = ""  # The local file in which processes note the exceptions that end them.
+    is_private: bool = False  # The folder stays on this machine, so it also gets errors' texts and running stacks.
+    node: str = ""  # The machine's name, if its host name does not identify it.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that holds these settings."""

@@ -127,6 +127,11 @@ def write(error: BaseException, path: str | None, more: Mapping[str, Any] | None
         error.add_note(f"the failure file could not be written: {problem}")
 
 
+def write_fields(fields: Mapping[str, Any], path: str) -> None:
+    """Write the failure file with these fields, which include those that `read` needs. Raises OSError."""
+    Path(path).write_text(_fitting(fields))
+
+
 def read(path: Path) -> dict[str, Any] | None:
     """Return the failure that `write` recorded, or None if the file is missing, invalid or holds a summary."""
     try:

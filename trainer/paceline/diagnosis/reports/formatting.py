@@ -64,7 +64,7 @@ def time_left(seconds: float) -> str:
 def size(spec: TrainingSpec) -> str:
     """Describe a training's update mode and its numbers of servers and workers."""
     servers = "" if spec.ring else f", {counted(spec.server.replicas, 'server')}"
-    return f"{spec.mode}{servers}, {counted(spec.world_size, 'worker')}"
+    return f"{spec.mode}{servers}, {counted(spec.world_size, 'pod' if spec.runs_command else 'worker')}"
 
 
 def observed_size(status: Status | None) -> str:
@@ -248,5 +248,9 @@ def phase(status: Status) -> str:
 
 def missing(status: Status) -> str:
     """Name the workers that have not joined yet, or return "" if all have."""
+    if status.launcher_warning is not None:
+        return status.launcher_warning.message
+    if status.ranks == 0:
+        return "no rank has been measured yet"
     absent = ", ".join(f"worker-{w}" for w in status.missing[:5]) + (", ..." if len(status.missing) > 5 else "")
     return f"waiting for {absent} to join" if absent else ""

@@ -32,7 +32,7 @@ class WatchPage:
         self,
         launch: Launch,
         status: Callable[[], Status],
-        history: StepHistory,
+        history: Callable[[], StepHistory],
         code: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._spec = launch.spec
@@ -73,7 +73,7 @@ class WatchPage:
 
         status = status_answer.read(self._status().to_json(), "this training")
         code = CodeProfile.model_validate(self._code()).views
-        with self._history.drawn() as drawn:
+        with self._history().drawn() as drawn:
             return Html(live.page(self._spec, status, drawn, self._logs if logs else (), code), rendering.policy())
 
 

@@ -125,6 +125,11 @@ class TextDisplay:
         starting = f"{joined} of {len(parsed.workers)} workers have joined"
         starting += "" if parsed.missing else "; waiting for the first step"
         is_starting = bool(parsed.missing) and not parsed.finished
+        if parsed.ranks is not None:
+            starting = formatting.missing(parsed) or "waiting for the first step"
+            is_starting = not parsed.ranks
+            if is_starting and not self._live:
+                return  # The command's own output shows its progress.
         if self._live:
             self._live.update(Spinner("dots", starting) if is_starting else self._table(parsed))
         elif self._is_due():
@@ -282,7 +287,7 @@ def _findings(result: Result, strategy: str) -> list[str]:
     lines = []
     for statement, advice in found:
         lines += [statement, f"  {advice}"] if advice else [statement]
-    if formatting.may_say_nobody(found, strategy) and result.result == "Succeeded":
+    if formatting.may_say_nobody(found, strategy) and result.result == "Succeeded" and result.workers:
         rounds = sum(worker.last_arrivals or 0 for worker in result.workers)
         lines.append(formatting.nobody(strategy, len(result.workers), rounds, past=True))
     return lines

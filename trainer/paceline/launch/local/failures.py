@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from paceline.diagnosis._torch import thread_stacks
@@ -20,7 +20,10 @@ REPORT_LENGTH = 500
 
 
 def root_cause(
-    replicas: Sequence[Replica], retry_errors: bool = False, status: Mapping[str, Any] | None = None
+    replicas: Sequence[Replica],
+    retry_errors: bool = False,
+    status: Mapping[str, Any] | None = None,
+    runs_command: bool = False,
 ) -> dict[str, Any] | None:
     """Return the earliest failure that no other failure caused, which decides about a restart, with the explanation."""
     failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
@@ -29,12 +32,16 @@ def root_cause(
         return None
     replica, failure = next(((r, f) for r, f in failures if not f["victim"]), failures[0])
     kind = failure["kind"]
-    message = failure["message"] if not kind else f"{kind}: {failure['message']}"
+    message = failure["message"] if kind in ("", restart_policy.COMMAND_FAILED) else f"{kind}: {failure['message']}"
     is_transient = killed(replica) or bool(failure["victim"])
     known = Status.from_json(status) if status else Status(workers=())
-    processes = [_process(each, known) for each in dict.fromkeys([*failed, *replicas])]
+    if runs_command:
+        explanation = _of_command(replica, message, known.explanation if kind else None)
+    else:
+        processes = [_process(each, known) for each in dict.fromkeys([*failed, *replicas])]
+        explanation = explain(processes, known.explanation)
     return {
-        "explanation": asdict(explain(processes, known.explanation)),
+        "explanation": asdict(explanation),
         "replica": replica.name,
         "message": message,
         "traceback": failure["traceback"],
@@ -43,6 +50,20 @@ def root_cause(
         "victim": failure["victim"],
         "restart": is_transient or not restart_policy.is_permanent(kind, retry_errors=retry_errors),
     }
+
+
+def _of_command(pod: Replica, message: str, of_ranks: Explanation | None) -> Explanation:
+    """Explain a failure under the launcher Command, whose ranks are not the replicas."""
+    if of_ranks is not None:
+        return replace(of_ranks, message=message)
+    cause = FailureCause.SIGNAL if killed(pod) else FailureCause.EXIT
+    return Explanation(cause, f"the command of {pod.name} failed: {message}")
+
+
+def with_hint(failure: dict[str, Any], hint: str) -> dict[str, Any]:
+    """Return a root cause whose explanation ends with this sentence."""
+    explanation = failure["explanation"]
+    return failure | {"explanation": explanation | {"message": f"{explanation['message'].rstrip('.')}. {hint}"}}
 
 
 def _process(replica: Replica, status: Status) -> Process:

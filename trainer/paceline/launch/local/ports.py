@@ -34,3 +34,9 @@ def rebind(port: int) -> socket.socket:
 def address(listener: socket.socket) -> str:
     """Return the socket's address as host:port."""
     return f"{HOST}:{listener.getsockname()[1]}"
+
+
+def unused_address() -> str:
+    """Return a free address as host:port, for a program that binds it itself."""
+    with bind(0, "") as listener:
+        return address(listener)

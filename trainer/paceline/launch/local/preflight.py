@@ -25,6 +25,7 @@ from paceline_core.lifecycle.launch import Role, replicas
 from paceline_core.lifecycle.slowdown import Slowdown
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.checkpoint_policy import Resume
+from paceline_core.manifest.launcher import COMMAND
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER, Container, expanded
 from paceline_core.spec import DistributedTraining, TrainingSpec
 
@@ -53,6 +54,13 @@ class Request:
     run_id: str = field(default_factory=lambda: secrets.token_hex(16))
     resume_root: CheckpointLocation | None = None  # Where `resume` is the newest, unless the user named that one.
     options: RunOptions = field(default_factory=RunOptions)
+    is_typed: bool = False  # The command comes from the command line, and not from a manifest.
+
+    @property
+    def search_path(self) -> str:
+        """Return the workers' PATH. A manifest's `python` is this one, and a typed command's is that of the shell."""
+        paths = [str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
+        return os.pathsep.join(reversed(paths) if self.is_typed else paths)
 
     @property
     def container(self) -> Container:
@@ -122,6 +130,9 @@ def check(request: Request) -> None:
     if request.working_folder == folder:
         elsewhere = [f", nor next to the manifest in {other}" for other in others if other != folder]
         problems += [problem + "".join(elsewhere) for problem in _command_problems(request, folder)]
+    if spec.runs_command:
+        given = {"--slow": request.slow, "--resume": request.resume, "--replay": request.replay}
+        problems += [f"{flag} does not apply with {COMMAND}; remove it" for flag in given if given[flag]]
     for worker in request.slow:
         if worker >= spec.world_size:
             problems.append(f"--slow worker-{worker}: there are only {spec.world_size} workers, from worker-0")
@@ -135,7 +146,7 @@ def check(request: Request) -> None:
         problems += _replay_problems(request, request.replay)
     problems += _checkpoint_problems(request)
     if problems:
-        raise SpecError([f"{request.file}: {text}" for text in problems])
+        raise SpecError([text if request.is_typed else f"{request.file}: {text}" for text in problems])
 
 
 def cluster_only(request: Request) -> list[str]:
@@ -194,23 +205,19 @@ def parse_slow(texts: Sequence[str]) -> dict[int, str]:
     return slow
 
 
-def search_path() -> str:
-    """Return the workers' PATH, with this interpreter's directory first so that `python` can import Paceline."""
-    return os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-
-
 def _command_problems(request: Request, folder: Path) -> list[str]:
-    where = "spec.workers.template.spec.containers: trainer"
+    where = "the command" if request.is_typed else "spec.workers.template.spec.containers: trainer"
     command = request.command
     if not folder.is_dir():
         return [f"{where}: workingDir {folder} does not exist"]
-    problem = _program_problem(command[0], folder, request.variables.get("PATH", search_path()))
+    problem = _program_problem(command[0], folder, request.variables.get("PATH", request.search_path))
     if problem is not None:
         return [f"{where}: {problem}"]
     if not Path(command[0]).name.startswith("python"):
         return []
     module, script = _run_by_python(command[1:])
-    if module is not None and not _has_module(module, folder):
+    # A command that starts its own ranks may use another Python, with other modules.
+    if module is not None and not request.training.spec.runs_command and not _has_module(module, folder):
         return [f"{where}: there is no module {module!r}"]
     if script is not None and not (folder / script).exists():  # Python can also run a directory.
         return [f"{where}: there is no script {script!r} in {folder}"]

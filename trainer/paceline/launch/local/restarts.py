@@ -57,7 +57,7 @@ class RunHistory:
     def __init__(self, request: Request) -> None:
         self.request = request
         self._spec = request.training.spec
-        self.is_native = False  # The script uses torch.distributed itself.
+        self.is_native = self._spec.runs_command  # The script uses torch.distributed itself.
         # True if a killed worker is replaced without restarting the others.
         self._replaces_alone = (
             self._spec.replaces_alone and self._spec.run_policy.backoff_limit > 0 and request.replay is None
@@ -247,7 +247,7 @@ class RunHistory:
         if (
             (found := failure.get("explanation"))
             and found["cause"] in UNSEEN_CAUSES
-            and failure["kind"] != "WorkerHung"
+            and failure["kind"] not in ("WorkerHung", restart_policy.COMMAND_FAILED)
         ):
             why = found["message"]
         return f"{why}. All processes restart from {origin} ({count}){skipped}"
@@ -321,10 +321,11 @@ class RunHistory:
 
 
 def killed(replica: Replica) -> bool:
-    """Return True if the process or one of its DataLoader workers was killed, other than by the runner's shutdown."""
+    """Return True if the process, a rank of it or a DataLoader worker was killed, other than by the runner."""
     code = replica.code() or 0
     signalled = code < 0 or SIGNALLED < code < SIGNALLED + signal.NSIG
-    lost = replica.is_worker and code > 0 and LOADER_LOST.search(replica.failure()["message"])
+    failure = replica.failure() if replica.is_worker and code > 0 else {"message": ""}
+    lost = failure.get("killed") or LOADER_LOST.search(failure["message"])
     return bool(signalled or lost) and not replica.stopped_by_runner
 
 

@@ -13,6 +13,7 @@ from paceline.base import json_text
 from paceline.base.files import private_writing
 from paceline.base.files.patient_log import retry_on_full_disk
 from paceline.base.manifest.redaction import masked
+from paceline.diagnosis.reports.formatting import counted
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST
 from paceline.launch.local.display import Display
 from paceline.launch.local.failures import runner_failure
@@ -108,7 +109,7 @@ def _info(request: Request, processes: RunProcesses, own_path: str) -> dict[str,
     servers = f"{spec.server.replicas} servers" if spec.server.replicas > 1 else "1 server"
     if spec.ring:
         servers = "1 coordinator"
-    workers = f"{spec.world_size} workers" if spec.world_size > 1 else "1 worker"
+    workers = counted(spec.world_size, "pod" if spec.runs_command else "worker")
     return {
         "training": request.training.metadata.name,
         "summary": f"{spec.mode}, {servers}, {workers}, {spec.security.transport}",

@@ -9,7 +9,7 @@ from typing import Any
 from paceline.base.terminal import slow_work
 from paceline.diagnosis.reports.sources import local_process
 from paceline.launch.local.display import Display
-from paceline.launch.local.failures import root_cause, runner_failure
+from paceline.launch.local.failures import root_cause, runner_failure, with_hint
 from paceline.launch.local.machine_log import MachineLog
 from paceline.launch.local.replica import Replica
 from paceline.launch.local.restarts import RunHistory, killed, needs_replacement
@@ -18,6 +18,8 @@ from paceline.launch.local.run_result import ResultWriter
 from paceline.launch.stopped_processes import StoppedProcesses
 from paceline.training.checkpoint.manifest import CheckpointTooNew
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
+from paceline_core.failures import launcher_hints
+from paceline_core.lifecycle.limits import START, Limit, words
 
 TICK_SECONDS = 0.1
 POLL_SECONDS = 0.5
@@ -30,12 +32,15 @@ FIRST_STATUS_SECONDS = 60.0  # The same timeout while the control server is star
 # servers then have weights to write.
 UNJOINED_SECONDS = 60.0
 SAVING_SECONDS = 3600.0
+SUMMARY_SECONDS = 5.0  # The same with the launcher Command, whose coordinator only adds a summary.
 NEVER_JOINED = "exited without calling paceline.distribute(): add the call to the script"
 NEVER_JOINED_RING = (
     "exited without joining the other workers, so they did not train together: a script joins through "
     "torch.distributed.init_process_group() with the env:// rendezvous, or through paceline.distribute(). On CPUs, "
-    "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline"
+    "Trainer and Accelerator need use_cpu=True or cpu=True if the script imports paceline. "
+    f"{launcher_hints.USE_COMMAND}"
 )
+UNMEASURED = "the command continues without being measured"
 EXIT_NOT_REPORTED = (
     "exited with code 0 without reporting that it finished: os._exit() and os.exec*() skip Python's exit handlers; "
     "let the script return, or call sys.exit()"
@@ -63,6 +68,11 @@ class RunMonitor:
         self._display_error = ""  # The latest error from displaying progress.
         self._stopped = StoppedProcesses(self._request.timeouts.stopped)
         self._warned_pids = set[int]()
+        self._awaits_first_worker = True
+
+    @property
+    def _runs_command(self) -> bool:
+        return self._request.training.spec.runs_command
 
     def wait_for_exit(self) -> None:
         """Block until every process has exited or has been stopped."""
@@ -75,6 +85,7 @@ class RunMonitor:
                 if self._failed() or (over and self._have_ended()):
                     break
                 self._renew_certificates()
+                self._warn_if_nobody_joins()
                 if self._status is None:  # The poller cannot do this: a request to a starting process takes seconds.
                     self._display.waits()
                 self._rest()
@@ -109,6 +120,19 @@ class RunMonitor:
         if problem and problem != self._renewal_error:
             self._display.note(problem)
         self._renewal_error = problem
+
+    def _warn_if_nobody_joins(self) -> None:
+        """Warn once after the start timeout, which the processes count only from when they join."""
+        limit = Limit(self._request.training.spec.run_policy.start_timeout_seconds, START)
+        status = self._status
+        if status is None or not self._awaits_first_worker:
+            return
+        if len(status["missing"]) < len(status["workers"]) or status.get("launcher_warning"):
+            self._awaits_first_worker = False
+        elif self._polled > self._began + limit:
+            self._awaits_first_worker = False
+            nobody = launcher_hints.NOBODY_JOINED.format(limit=words(limit))
+            self._display.note(f"warning: {launcher_hints.NO_RANK if self._runs_command else nobody}")
 
     def _stop(self) -> None:
         """Stop the processes. An interrupted run with checkpointing saves a checkpoint first."""
@@ -160,6 +184,8 @@ class RunMonitor:
             target.kill("was killed by --kill")
             for other in self._history.together(target, replicas):
                 kills.share_delay(name, other.name)
+        if self._runs_command:
+            return self._command_failed()
         for replica in replicas:
             if replica.is_worker and self._is_unneeded(replica):
                 replica.kill("is no longer needed, because the other workers have finished training")
@@ -186,6 +212,18 @@ class RunMonitor:
             return False  # Restart the just-lost coordinator first, because it is queried about lost workers.
         is_crash = any(candidate.code() for candidate in ended if candidate in replicas)
         self._failure = self._failure or (self._crash() if is_crash else None) or self._check_run()
+        return self._failure is not None
+
+    def _command_failed(self) -> bool:
+        """Do the same under the launcher Command, where only the exit codes of the pods count."""
+        coordinator, *pods = self._processes.replicas
+        if all(pod.code() == 0 and time.monotonic() > (pod.ended or 0.0) + SUMMARY_SECONDS for pod in pods):
+            coordinator.exit_is_harmless = True
+            coordinator.signal(signal.SIGKILL if coordinator.stopped_by_runner else signal.SIGTERM)
+        elif coordinator.code():
+            self._display.note(f"{coordinator.name}: {coordinator.failure()['message']}; {UNMEASURED}")
+            coordinator.exit_is_harmless = True
+        self._failure = self._failure or self._crash() or self._check_limits()
         return self._failure is not None
 
     def _replace_coordinator(self, replica: Replica) -> None:
@@ -236,16 +274,29 @@ class RunMonitor:
         if not any(r.code() for r in replicas):
             return None
         settled = time.monotonic() + self._request.timeouts.settle
-        while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in replicas):
+        awaited = [r for r in replicas if r.is_worker or not self._runs_command]
+        while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in awaited):
             time.sleep(TICK_SECONDS)
         for replica in replicas:
             if replica.code():
                 replica.drain(1)
-        status = self._last_status()
+        status = (self._fetch_status() if self._runs_command else None) or self._last_status()
         self._history.observe(status)
-        return root_cause(replicas, self._history.retries_errors, status)
+        failure = root_cause(replicas, self._history.retries_errors, status, self._runs_command)
+        if failure is None or (status and not status["missing"]):
+            return failure
+        hint = self._processes.launcher_hint(f"{failure['message']}\n{failure['traceback']}")
+        return failure if hint is None else with_hint(failure, hint)
 
     def _check_run(self) -> dict[str, Any] | None:
+        if (exceeded := self._check_limits()) is not None:
+            return exceeded
+        silent = self._unreported_exit()
+        if silent is not None:
+            return self._await_failure() or silent
+        return self._servers_linger()
+
+    def _check_limits(self) -> dict[str, Any] | None:
         replicas = self._processes.replicas
         for replica in replicas:
             if replica.log_problem:
@@ -254,10 +305,7 @@ class RunMonitor:
         if limit and self._history.seconds() > limit:
             text = f"the training took longer than spec.runPolicy.activeDeadlineSeconds, {limit:g} s"
             return runner_failure("paceline", text)
-        silent = self._unreported_exit()
-        if silent is not None:
-            return self._await_failure() or silent
-        return self._servers_linger()
+        return None
 
     def _await_failure(self) -> dict[str, Any] | None:
         """Wait for another process to fail, and return that failure.

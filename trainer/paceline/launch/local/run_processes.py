@@ -18,12 +18,14 @@ from typing import Any, Self
 
 from paceline.base.files.patient_log import retry_on_full_disk
 from paceline.launch import startup
+from paceline.launch.command import PRIVATE_FOLDER, wrapped
 from paceline.launch.local import ports, watchdog
 from paceline.launch.local.certificates import RunCertificates
-from paceline.launch.local.preflight import ARRIVALS, Request, search_path
+from paceline.launch.local.preflight import ARRIVALS, Request
 from paceline.launch.local.replica import Replica, ShowLine, Start
 from paceline_core.errors import BatchNeeded, SpecError
-from paceline_core.lifecycle import command_variables, limits
+from paceline_core.failures import launcher_hints
+from paceline_core.lifecycle import command_variables, devices, limits
 from paceline_core.lifecycle.launch import SUPERVISOR, Launch, Role, replicas
 from paceline_core.spec import Transport
 
@@ -60,6 +62,7 @@ class RunProcesses:
         self._incarnations: Counter[str] = Counter()  # Restarts per replica.
         self._gpus = gpus(os.environ | request.variables)
         self._bind(before or {})
+        self._rendezvous = ports.unused_address() if self.spec.runs_command else ""
         self.ports = {(kind, name): socket_.getsockname()[1] for kind, name, socket_ in self._sockets()}
         role, first = self._members[0]
         self.addresses = {name: ports.address(s) for name, s in self._metrics.items()}  # Metrics addresses.
@@ -80,6 +83,13 @@ class RunProcesses:
         return any(
             self._incarnations[f"{role}-{ordinal}"] for role, ordinal in self._members if role is not Role.WORKER
         )
+
+    def launcher_hint(self, output: str) -> str | None:
+        """Return why a worker with this output has failed before it joined, if the cause is Paceline's own launcher."""
+        if not self.spec.ring or self.spec.runs_command:
+            return None
+        hides_gpus = len(self._gpus) > 1 and self.spec.world_size > 1
+        return launcher_hints.before_joining(output, hides_gpus, self.ports[LISTEN, f"{Role.COORDINATOR}-0"])
 
     def metrics(self) -> dict[str, str]:
         """Return each process's metrics URL."""
@@ -208,18 +218,20 @@ class RunProcesses:
         sockets = [s for s in (self._metrics[name], self._listeners.get(name)) if s]
         failure = self._private / f"{name}.json"
         worker = role is Role.WORKER
-        own = ",".join(gpus_of(ordinal, self.spec.world_size, self._gpus)) if worker else ""
-        own_gpus = {"CUDA_VISIBLE_DEVICES": own, "LOCAL_RANK": "0"} if own else {}
         launch = self._launch(role, ordinal, failure).to_environment()
-        command = [sys.executable, "-P", "-m", "paceline.server"]
-        variables = {}
-        if worker:
+        if not worker:
+            command = [sys.executable, "-P", "-m", "paceline.server"]
+            environment = self._environment() | launch
+        elif self.spec.runs_command:
+            command, environment = self._plan_command(ordinal, launch)
+        else:
             command = request.command_of(command_variables.of_worker(self.spec, launch))
-            variables = request.variables_of(launch)
+            variables = request.variables_of(launch) | self._own_gpus(ordinal)
+            environment = startup.environment(self._environment() | variables | launch)
         return Start(
             name,
             command,
-            startup.environment(self._environment(self._threads) | variables | own_gpus | launch),
+            environment,
             request.working_folder,
             request.folder / "logs" / f"{name}.log",
             failure,
@@ -227,10 +239,38 @@ class RunProcesses:
             self._umask if worker else -1,
         )
 
-    def _environment(self, threads: int) -> dict[str, str]:
-        """Return the runner's environment with its Python first on PATH, unbuffered UTF-8 output and a thread limit."""
+    def _own_gpus(self, rank: int) -> dict[str, str]:
+        """Return the variables that give a rank its GPUs, and that list those of the ranks that would share its pod."""
+        if not self._gpus:
+            return {}
+        size = self.spec.world_size
+        own = {devices.CUDA_DEVICES: ",".join(gpus_of(rank, size, self._gpus)), "LOCAL_RANK": "0"}
+        if (processes := self.spec.workers.processes) > 1:
+            first = rank - rank % processes
+            pod = (gpus_of(other, size, self._gpus)[0] for other in range(first, first + processes))
+            own[devices.POD_DEVICES] = ",".join(pod)
+        return own
+
+    def _plan_command(self, pod: int, launch: dict[str, str]) -> tuple[list[str], dict[str, str]]:
+        """Return the command line and the environment of a pod under the launcher Command."""
+        pods = self.spec.world_size
+        inherited = self._environment() | {PRIVATE_FOLDER: str(self._private)}
+        del inherited["OMP_NUM_THREADS"]
+        if pods > 1 or "OMP_NUM_THREADS" in os.environ:  # torchrun also chooses 1 for processes that share a machine.
+            inherited["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
+        own = gpus_of(pod, pods, self._gpus)
+        if self.spec.workers.processes_per_replica == "Auto":
+            launch = launch | {"PET_NPROC_PER_NODE": str(max(1, len(own)))}
+        visible = {devices.CUDA_DEVICES: ",".join(own)} if own else {}
+        return wrapped(self.request.command_of(launch)), inherited | launch | self.request.variables_of(
+            launch
+        ) | visible
+
+    def _environment(self) -> dict[str, str]:
+        """Return the runner's environment with the workers' PATH, unbuffered UTF-8 output and a thread limit."""
         output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
-        own = {"PATH": search_path(), "OMP_NUM_THREADS": str(threads), SUPERVISOR: str(os.getpid())} | output
+        own = {"PATH": self.request.search_path, "OMP_NUM_THREADS": str(self._threads)} | output
+        own[SUPERVISOR] = str(os.getpid())
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
         return inherited | own
 
@@ -261,6 +301,7 @@ class RunProcesses:
             grace=self._grace,
             shares_gpu=0 < len(self._gpus) < self.spec.world_size,
             needs_dry_runs=request.needs_dry_runs,
+            rendezvous=self._rendezvous,
             extra=request.extra,
             timeouts=request.timeouts,
         )

@@ -73,6 +73,8 @@ class ResultWriter:
         history = self._history
         resumed = history.first_request.resume
         status = self._parsed(polled)
+        if status.ranks == 0:  # Its workers stand for pods, whose ranks were not measured.
+            status = Status(workers=())
         if result == "Succeeded":  # The last status may be stale if the coordinator was lost at the end.
             status.workers = tuple(replace(worker, state="finished") for worker in status.workers)
         shortfalls = history.shortfalls(polled)

@@ -2,7 +2,6 @@
 
 import os
 import select
-import signal
 import sys
 import threading
 import time
@@ -11,6 +10,7 @@ from typing import IO
 
 from paceline.base.files import bounded_reading
 from paceline.launch.output_lines import PARTIAL_LINE_SECONDS
+from paceline.launch.signals import start_without_signals
 
 TAIL_BYTES = 64 << 10  # Per process.
 DRAIN_SECONDS = 1.0  # How long to wait for output to end: a process's orphans may keep its pipes open.
@@ -58,15 +58,6 @@ class PodOutput:
                     line_began = time.monotonic()
                 with suppress(OSError):  # Keep reading, or the process would block.
                     _write_all(target, data)
-
-
-def start_without_signals(thread: threading.Thread) -> None:
-    """Start a thread that receives no signals."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        thread.start()
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _write_all(descriptor: int, data: bytes) -> None:

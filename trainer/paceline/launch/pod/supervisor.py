@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING
 from paceline.base import cgroups
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.failure import KEPT_BYTES
-from paceline.launch import startup, submitted_code
-from paceline.launch.pod import leftovers, operator_link, pod_results, working_directory
+from paceline.launch import leftovers, startup, submitted_code
+from paceline.launch.command import wrapped
+from paceline.launch.pod import operator_link, pod_results, working_directory
 from paceline.launch.pod.pod_messages import say
 from paceline.launch.pod.pod_output import PodOutput
 from paceline.launch.pod.pod_processes import PodProcesses
@@ -33,22 +34,18 @@ from paceline.launch.pod.pod_results import PodResults, StoredResults
 from paceline.launch.pod.unfinished_files import TICK_NANOSECONDS
 from paceline.launch.pod.working_directory import WorkingDirectory
 from paceline.launch.result_files import State
+from paceline.launch.signals import FORWARDED, NOT_FOUND, NOT_RUNNABLE, STOP_SIGNALS
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
 from paceline_core.lifecycle import in_place
 from paceline_core.lifecycle.in_place import Exit
 from paceline_core.lifecycle.launch import PREFIX, Launch, Role, local_environments
+from paceline_core.manifest.launcher import Launcher
 from paceline_core.manifest.results_policy import HOLD_SECONDS, Outcome
 
 if TYPE_CHECKING:
     from paceline.launch.pod.pod_report import PodReport
 
-FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second with STOPSIGNAL.
-PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 M_MMAP_THRESHOLD = -3  # malloc.h
-# These are the exit codes that a shell uses.
-NOT_FOUND = 127
-NOT_RUNNABLE = 126
 TERMINATED = 128 + signal.SIGTERM
 QUOTED_OUTPUT = 2048  # Characters that stand in for a missing termination message, as with the kubelet.
 BRIEF_HOLD_SECONDS = 10.0  # For a failed pod that the operator learns of only when it exits.
@@ -96,7 +93,8 @@ class Supervisor:
     """The first process of one pod. `environments` holds the variables that each of its processes adds."""
 
     def __init__(self, command: Sequence[str], environments: Sequence[Mapping[str, str]]) -> None:
-        self._command = command
+        self._is_wrapped = _starts_own_ranks(os.environ)
+        self._command = wrapped(command) if self._is_wrapped else command
         self._environments = environments
         self._environment = dict(os.environ)  # That of the current attempt.
         self._link = operator_link.of_pod(self._environment)
@@ -113,7 +111,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Run attempts until the pod's last one has ended, and return the exit code."""
-        _adopt_orphans()
+        leftovers.adopt_orphans()
         _return_freed_buffers()
         for number in FORWARDED:
             signal.signal(number, self._forward)
@@ -149,7 +147,8 @@ class Supervisor:
         processes = self._processes
         output = PodOutput()
         report = _report(self._environment, output)
-        inherited = startup.environment(submitted_code.activated(self._environment)) | variables
+        inherited = submitted_code.activated(self._environment)
+        inherited = (inherited if self._is_wrapped else startup.environment(inherited)) | variables
         inherited |= report.variables if report else {}
         captured = output if report or self._results or self._link else None
         try:
@@ -290,6 +289,12 @@ class Supervisor:
         return not self._is_terminating
 
 
+def _starts_own_ranks(environment: Mapping[str, str]) -> bool:
+    """Return True in a worker's pod under the launcher Command."""
+    workers = json.loads(environment.get(PREFIX + "SPEC", "{}")).get("workers", {})
+    return environment.get(PREFIX + "ROLE") == Role.WORKER and workers.get("launcher") == Launcher.COMMAND
+
+
 def _report(environment: Mapping[str, str], output: PodOutput) -> "PodReport | None":
     """Return the pod's saved report, or None if the training has no `checkpoint.to`."""
     if not (json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}).get("to"):
@@ -303,9 +308,3 @@ def _return_freed_buffers() -> None:
     """Keep glibc from holding on to the buffers of transfers in each thread, at the cost of the pod's memory limit."""
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 128 << 10)
-
-
-def _adopt_orphans() -> None:
-    """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
-    with suppress(OSError, AttributeError):  # Only Linux has prctl.
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

@@ -7,6 +7,9 @@ from pathlib import Path
 from paceline_core.lifecycle.launch import PREFIX
 
 HASH_SEED = "0"
+HOOKS = PREFIX + "HOOKS"  # paceline_hooks.pth puts the folder in this variable first on Python's path.
+# A file that sitecustomize.py creates when torch is imported, and to which it writes why it cannot measure.
+PROBE_FILE = PREFIX + "PROBE_FILE"
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
@@ -18,6 +21,11 @@ def environment(variables: Mapping[str, str]) -> dict[str, str]:
     if variables.get(PREFIX + "ROLE") != "worker":
         return dict(variables)
     return with_hooks(variables) | {"PYTHONHASHSEED": variables.get("PYTHONHASHSEED") or HASH_SEED}
+
+
+def for_measuring(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment in which Python finds the hooks even if the command replaces PYTHONPATH."""
+    return with_hooks(variables) | {HOOKS: str(Path(__file__).parent)}
 
 
 def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:

@@ -10,8 +10,8 @@ replaced with one that starts no further processes.
 
 In every topology, torchmetrics is watched where it combines the workers' states.
 
-Under `paceline observe`, none of that applies, and the hooks only start the measuring. Any Python that the observed
-command starts loads this file, so it must import in old versions too.
+Under `paceline observe` and the launcher Command, none of that applies, and the hooks only start the measuring. Any
+Python that the command starts loads this file, so it must import in old versions too.
 """
 
 from __future__ import annotations
@@ -69,6 +69,17 @@ class _Finder(MetaPathFinder):
 
 class _LibraryFinder(_Finder):
     """A finder for libraries that the script may never import, so that the one for torch can remove itself."""
+
+
+class _OwnPackages(MetaPathFinder):
+    """A finder of the Paceline that this file belongs to, for a Python that has none installed."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        del path
+        if name not in ("paceline", "paceline_core"):
+            return None
+        root = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
+        return PathFinder.find_spec(name, [root], target)
 
 
 class _CpuDefault(MetaPathFinder):
@@ -189,26 +200,45 @@ def _with_known_stage(run: Run) -> Run:
 
 def _with_observation(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
+        _write_probe_file("")
         run(module)
         try:
+            _find_own_packages()
             from paceline.diagnosis.observe.rank import ObservedRank
 
             _observed.append(ObservedRank())
             _measure(module.nn.parallel.DistributedDataParallel, _observed_rank)
         except Exception as error:
-            cure = "; install Paceline in that environment" if isinstance(error, ModuleNotFoundError) else ""
-            print(f"paceline: {sys.executable} runs without being measured: {error!r}{cure}", file=sys.stderr)
+            cure = "use Python 3.11 and PyTorch 2.8 or newer"
+            problem = f"{sys.executable} runs without being measured: {error!r}; {cure}"
+            if not _write_probe_file(f"{problem}\n"):
+                print(f"paceline: {problem}", file=sys.stderr)
 
     return exec_module
+
+
+def _write_probe_file(text: str) -> bool:
+    """Append to the file from which the launcher Command makes one warning for all ranks. Return False without one."""
+    with suppress(KeyError, OSError), open(os.environ["PACELINE_PROBE_FILE"], "a") as file:
+        file.write(text)
+        return True
+    return False
+
+
+def _find_own_packages() -> None:
+    if importlib.util.find_spec("paceline") is None:
+        sys.meta_path.append(_OwnPackages())
 
 
 def _note_exception(environment: dict[str, str]) -> None:
     """Tell the observer of an uncaught exception, which Python has already printed."""
     if (error := getattr(sys, "last_value", None)) is not None:
         with suppress(Exception):
+            _find_own_packages()
             from paceline.diagnosis.observe import exception_notes, settings
 
-            exception_notes.note(error, settings.Settings.from_environment(environment))
+            rank = _observed[0].rank if _observed else None
+            exception_notes.note(error, settings.Settings.from_environment(environment), rank)
 
 
 def _observed_rank() -> Any:
@@ -337,6 +367,15 @@ def _replace_launcher() -> None:
         os.execv(sys.executable, command)
 
 
+def _report_second_launcher() -> None:
+    """Have the coordinator told that an elastic agent has started this process. Another process imports Paceline."""
+    variables = {name: value for name, value in os.environ.items() if name != "TORCHELASTIC_RUN_ID"}
+    is_first = os.environ.get("LOCAL_RANK") == "0" and "--multiprocessing-fork" not in sys.orig_argv
+    if IN_RING and is_first:
+        with suppress(OSError):
+            os.posix_spawn(sys.executable, [sys.executable, "-P", "-m", "paceline.launch.second_launcher"], variables)
+
+
 def _run_the_hidden_one() -> None:
     """Run the sitecustomize that this one shadows on the path, if there is one."""
     here = os.path.dirname(os.path.abspath(__file__))
@@ -357,6 +396,8 @@ if os.environ.get("PACELINE_ROLE") == "worker":
     # An elastic agent that the script starts itself has its own run ID and rendezvous.
     if os.environ.get("TORCHELASTIC_RUN_ID") in (None, os.environ.get("PACELINE_TRAINING_ID")):
         ways[DDP] = _with_our_rendezvous
+    else:
+        _report_second_launcher()
     sys.meta_path.insert(0, _LibraryFinder({"torchmetrics.metric": _with_watched_sync, PIPELINE: _with_known_stage}))
     if IN_RING:
         sys.meta_path.insert(0, _CpuDefault())

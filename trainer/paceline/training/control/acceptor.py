@@ -52,6 +52,8 @@ class Acceptor:
         instruments: Instruments,
         is_newest: Callable[[int, int], bool] = lambda *_: True,
     ) -> None:
+        self.has_seen_torch_store = False  # A peer has tried torch's own rendezvous here. Anyone can cause this.
+        self._is_ring = launch.spec.ring
         self._name = launch.name
         self._handlers = handlers
         self._metrics = instruments
@@ -142,6 +144,8 @@ class Acceptor:
         known = False
         _rest(connection, wait)
         began = time.monotonic()
+        if self._is_ring and not self.has_seen_torch_store and endpoint.is_torch_store(connection):
+            self.has_seen_torch_store = True
         try:
             channel, names = endpoint.shake_hands(connection, self._training)
             channel.bound(self._large)

@@ -18,6 +18,7 @@ from paceline.training.control.worker_loss import Situation
 from paceline_core.errors import WorkerQuarantined
 from paceline_core.lifecycle.launch import Launch
 from paceline_core.spec import OnNonFinite
+from paceline_core.status import LauncherWarning
 
 
 class ControlPlane:
@@ -49,6 +50,7 @@ class ControlPlane:
         self._can_replay_calls = True  # A replacement could replay those calls.
         self.native: bool | None = None  # The script uses torch.distributed itself; None until a ring's workers meet.
         self.gpu_unused: int | None = None  # A worker that trains on the CPU, although it was given a GPU.
+        self.launcher_warning: LauncherWarning | None = None
 
     def situation(self) -> Situation:
         """Return the facts on which the response to a loss depends."""

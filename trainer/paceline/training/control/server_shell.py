@@ -74,7 +74,7 @@ class ServerShell(ABC):
         if self.is_control_server:
             code = partial(status.code, self.plane)
             pages[code_profile.PATH] = code
-            watch = WatchPage(self.launch, partial(status.current, self.plane), self.plane.history, code)
+            watch = WatchPage(self.launch, partial(status.current, self.plane), lambda: self.plane.history, code)
             pages |= {"/status": self._live_status, "/stacks": self.stalls.frozen_stacks, **watch.pages}
         web = serve(self.launch.metrics, self.metrics, pages, watch.log if self.is_control_server else lambda _: None)
         self._open()

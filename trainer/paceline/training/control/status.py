@@ -33,6 +33,7 @@ def current(plane: ControlPlane, stall: StallStatus | None = None, explanation: 
     status.servers_end = situation.servers_end
     status.native = plane.native
     status.gpu_unused = plane.gpu_unused
+    status.launcher_warning = plane.launcher_warning
     status.uptime_seconds = time.monotonic() - plane.started
     status.stall = stall
     status.explanation = explanation
@@ -47,9 +48,8 @@ def code(plane: ControlPlane) -> dict[str, Any]:
     return {"views": plane.statistics.diagnosis.code_profile()}
 
 
-def summary(plane: ControlPlane) -> dict[str, Any]:
+def summary(status: Status) -> dict[str, Any]:
     """Return a short final summary. Kubernetes keeps 4096 bytes of a termination message."""
-    status = current(plane)
     workers = status.workers
     losses = [worker.loss for worker in workers if worker.loss is not None]
     done = ranges(worker.worker for worker in workers if worker.done)
@@ -66,6 +66,8 @@ def summary(plane: ControlPlane) -> dict[str, Any]:
         loss_not_finite=status.loss_not_finite,
         weights_not_finite=status.weights_not_finite,
         gpu_unused=status.gpu_unused,
+        ranks=status.ranks,
+        launcher_warning=status.launcher_warning,
         done=done if len(done) <= DONE_LENGTH else "",
     ).to_json()
     body["done"] = body.pop("done")  # It may be long, and the kubelet cuts the end of the message.

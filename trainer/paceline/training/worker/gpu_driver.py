@@ -9,6 +9,7 @@ import pynvml
 import torch
 
 from paceline_core.errors import UsageError
+from paceline_core.failures.launcher_hints import USE_COMMAND
 from paceline_core.lifecycle.devices import CUDA_DEVICES
 
 MOUNTED_LIBRARIES = "/usr/local/nvidia/lib64"  # GKE mounts the driver here, and leaves the search path to the image.
@@ -76,7 +77,8 @@ def explain_hidden_gpu(error: BaseException, environment: Mapping[str, str]) -> 
         return None
     explained = UsageError(
         "the script selects a GPU that this worker does not see (invalid device ordinal), because each worker sees "
-        "only its own, as device 0; select it with LOCAL_RANK or Accelerate's local_process_index, not with the rank"
+        "only its own, as device 0; select it with LOCAL_RANK or Accelerate's local_process_index, not with the rank. "
+        f"{USE_COMMAND}"
     )
     explained.__cause__ = error
     return explained.with_traceback(error.__traceback__)  # The failure names the line of the script.

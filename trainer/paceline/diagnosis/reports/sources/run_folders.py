@@ -19,7 +19,7 @@ from paceline.diagnosis.reports.code_profile import CodeProfile, CodeView
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.reports.sources.endpoints import Endpoints
 from paceline.diagnosis.reports.sources.observed_run import Observed
-from paceline.diagnosis.reports.sources.training_source import Process, Snapshot
+from paceline.diagnosis.reports.sources.training_source import Process, Snapshot, check_page
 from paceline_core.errors import SpecError
 from paceline_core.result import Result
 from paceline_core.spec import DistributedTraining
@@ -124,6 +124,11 @@ class Run:
 
     def processes(self, page: str = "trace") -> Sequence[Process]:
         """Return the processes, whose pages come over HTTP during the run. Traces come from files after it."""
+        spec = None
+        with suppress(SpecError):  # The pages do not need a manifest that this version can read.
+            spec = self.training().spec
+        if spec is not None:
+            check_page(self.name, spec, page)
         if self.is_active():
             urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in self._endpoints().metrics.items()}
             return [Process(name, partial(local_process.get, url)) for name, url in urls.items()]

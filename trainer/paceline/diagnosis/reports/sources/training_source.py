@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from paceline_core.errors import SpecError
+from paceline_core.manifest.launcher import COMMAND
+from paceline_core.spec import TrainingSpec
 from paceline_core.status import GoodputStatus, Status
 
 
@@ -26,6 +29,12 @@ class Process:
 
     replica: str
     fetch: Callable[..., Any]
+
+
+def check_page(name: str, spec: TrainingSpec, page: str) -> None:
+    """Raise SpecError if the processes of this training never have that page."""
+    if spec.runs_command and page != "stacks":
+        raise SpecError([f"{name}: has no {page}, which needs Paceline's own launcher instead of {COMMAND}"])
 
 
 class TrainingSource(Protocol):

@@ -11,6 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from paceline.base.terminal import script_warnings
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import FrameKind, Header
 from paceline.training.backends.all_reduce.coordinator_checkpoints import CoordinatorCheckpoints
 from paceline.training.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.training.backends.all_reduce.non_finite_steps import RingGradients
@@ -27,12 +30,15 @@ from paceline.training.control.acceptor import Acceptor, Handler
 from paceline.training.control.finiteness_record import GradientReports
 from paceline.training.control.gathering import Gathering, JournaledCall
 from paceline.training.control.key_value_store import Requester
+from paceline.training.control.member import Activity
 from paceline.training.control.report_server import ReportServer
 from paceline.training.control.server_shell import ServerShell, for_peers
 from paceline.training.control.termination import Termination
 from paceline.training.control.worker_loss import Response, lost
 from paceline_core.errors import NotFinite, PeerLost, WeightsDiffer, WorkerQuarantined
+from paceline_core.failures import launcher_hints
 from paceline_core.lifecycle.launch import Launch
+from paceline_core.status import LauncherWarning
 
 
 class Coordinator(ServerShell):
@@ -46,6 +52,7 @@ class Coordinator(ServerShell):
         keys = self.store.keys
         self._is_broken = False  # A worker has reported that the ring is broken.
         self._announced_exits = set[int]()  # Exited workers that the others have been notified of.
+        self._with_second_launcher = set[int]()  # Workers whose command has started an elastic agent.
         self._exit_at: float | None = None  # After SIGTERM: when to exit if no worker is terminating too.
         self._snapshot_files = SnapshotFiles(launch.output) if launch.output and launch.replaced else None
         self.diagnosis = RingDiagnosis(launch, membership)
@@ -101,7 +108,27 @@ class Coordinator(ServerShell):
             "store": self.returning.after_journal(partial(self.store.serve, extra=operations), waits_for_all=True),
             "inquiry": self.diagnosis.serve,
             "idle": self.stalls.serve,
+            "launcher": self._note_second_launcher,
         }
+
+    def _note_second_launcher(self, channel: Channel, hello: Header, _: object) -> None:
+        self._with_second_launcher.add(hello.worker)
+        channel.reply(FrameKind.READY)
+
+    def _check_launcher(self) -> None:
+        """Warn while a worker has not joined, and there is a sign that its command needs another launcher."""
+        problem = None
+        if self.plane.native is None and not self.launch.in_place:  # The workers have not met.
+            members = self.membership.members
+            waiting = {worker for worker, member in members.items() if member.activity is Activity.WAITING}
+            if waiting & self._with_second_launcher:
+                problem = launcher_hints.SECOND_LAUNCHER
+            elif waiting and self.acceptor.has_seen_torch_store:
+                problem = launcher_hints.OWN_RENDEZVOUS
+        warning = None if problem is None else LauncherWarning(launcher_hints.WRONG_LAUNCHER, problem)
+        if warning is not None and warning != self.plane.launcher_warning:
+            script_warnings.warn("%s", warning.message)
+        self.plane.launcher_warning = warning
 
     def _poll(self) -> bool:
         try:
@@ -116,6 +143,7 @@ class Coordinator(ServerShell):
             if self.termination and not replaceable:
                 self.plane.announce_servers_end()
             self.returning.poll()
+            self._check_launcher()
             self._check_absent_workers()
             self._announce_exits()
             worker_loss.poll(self.membership, self.plane.situation, self)

@@ -274,6 +274,6 @@ def test_server_that_is_slow_to_read_rows_is_a_finding(tmp_path, monkeypatch):
         worker.session.leave()
     finally:
         served.stop()
-    finding, *_ = status.summary(served.service.plane)["findings"]
+    finding, *_ = status.summary(status.current(served.service.plane))["findings"]
     assert finding["cause"] == "server"
     assert "ps-0" in finding["evidence"]

@@ -1,5 +1,6 @@
 """Remove what an attempt leaves in a pod that stays, as the end of its container would. Linux only."""
 
+import ctypes
 import os
 import shutil
 import signal
@@ -9,6 +10,13 @@ from pathlib import Path
 
 KILL_SECONDS = 20.0  # A process that outlasts SIGKILL for this long is stuck in a driver or a file system.
 POLL_SECONDS = 0.02
+PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
+
+
+def adopt_orphans() -> None:
+    """Become a subreaper, like PID 1, so that a shell's children can be waited for after the shell exits."""
+    with suppress(OSError, AttributeError):  # Only Linux has prctl.
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def end_descendants() -> bool:

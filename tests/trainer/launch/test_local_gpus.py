@@ -1,0 +1,39 @@
+"""A local run divides the machine's GPUs as pods would have them."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from paceline.launch import pasted_launchers
+from paceline.launch.local.preflight import Request
+from paceline.launch.local.run_processes import RunProcesses
+from paceline_core.lifecycle.launch import Launch, Role
+from paceline_core.manifest import validation
+from tests.support.runs import command_manifest, manifest
+
+
+@pytest.fixture
+def environment_of(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+
+    def environment(document, worker):
+        request = Request(Path("job.yaml"), "", validation.training(document), tmp_path)
+        with closing(RunProcesses(request, 0o022)) as processes:
+            return dict(processes._plan(Role.WORKER, worker).environment)
+
+    return environment
+
+
+def test_torchrun_gets_all_gpus_of_its_pod(environment_of, monkeypatch):
+    own = environment_of(manifest(["torchrun"], "AllReduce", workers=2, processes=2), 3)
+    assert (own["CUDA_VISIBLE_DEVICES"], own["LOCAL_RANK"]) == ("7", "0")
+    for name, value in own.items():
+        monkeypatch.setenv(name, value)
+    script = pasted_launchers.of_torchrun(["--nproc-per-node=2", "train.py"], Launch.from_environment(own))
+    assert (script.environment["CUDA_VISIBLE_DEVICES"], script.environment["LOCAL_RANK"]) == ("6,7", "1")
+
+
+def test_command_gets_its_share_of_the_gpus(environment_of):
+    own = environment_of(command_manifest(["torchrun"], workers=2), 1)
+    assert (own["CUDA_VISIBLE_DEVICES"], own["PET_NPROC_PER_NODE"], own["WORLD_SIZE"]) == ("6,7", "2", "2")

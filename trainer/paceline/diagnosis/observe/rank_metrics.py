@@ -1,0 +1,29 @@
+"""Export the metrics of ranks from their logs, on the machine that runs them."""
+
+from paceline.base.terminal.text import printable
+from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline.version import __version__
+from paceline_core.spec import Level
+
+
+class RankMetrics:
+    """The metrics of one machine's ranks. `instruments` holds those of all of them."""
+
+    def __init__(self, training: str, level: Level) -> None:
+        self.instruments = metrics.of_worker(training, 0, level)
+        self._training = training
+        self._of_rank: dict[int, Instruments] = {}
+
+    def add(self, rank: int, record: Record) -> None:
+        """Count one record of a rank."""
+        if rank not in self._of_rank:
+            self._of_rank[rank] = self.instruments.labeled(self._training, str(rank))
+        instruments = self._of_rank[rank]
+        metrics.count_steps(instruments, record.steps)
+        instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
+        if record.facts is not None and record.software is not None:
+            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.facts.node or "")))
+            if record.facts.throttled is not None:
+                instruments.set(metrics.THROTTLED, record.facts.throttled)

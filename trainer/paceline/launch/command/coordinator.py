@@ -1,0 +1,104 @@
+"""The coordinator of the launcher Command. It only collects measurements, so its loss does not affect the job."""
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from paceline.base import json_text
+from paceline.base.files import private_writing
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.diagnosis.observe.analysis import EARLY_PERIOD
+from paceline.diagnosis.reports import code_profile
+from paceline.diagnosis.reports.sources.run_folders import STATUS
+from paceline.diagnosis.reports.watch_page import WatchPage
+from paceline.diagnosis.telemetry import http_pages, metrics
+from paceline.launch.command.measured_job import MeasuredJob
+from paceline.launch.command.messages import PodEnd, PodReport, Verdict
+from paceline.training.control.acceptor import Acceptor
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting import metric_series
+from paceline_core.status import Status
+
+
+class CommandCoordinator:
+    """The coordinator's process. It exits when all commands have succeeded, and after a failure waits to be stopped.
+
+    The main thread polls, and each pod's connection and each HTTP request has its own. One lock covers the job.
+    """
+
+    def __init__(self, launch: Launch) -> None:
+        self._launch = launch
+        self._metrics = metrics.of_server(launch.training, 0, metric_series.level(launch.spec))
+        self._job = MeasuredJob(launch, self._metrics)
+        self._lock = threading.Lock()
+        self._acceptor = Acceptor(launch, {"ranks": self._serve}, self._metrics)
+        self._started = time.monotonic()
+        self._is_terminating = False
+        self._is_finished = False
+
+    def run(self) -> Status | None:
+        """Serve until the end. Return the last status if all commands have succeeded, and None after SIGTERM."""
+        signal.signal(signal.SIGTERM, self._terminate)
+        watch = WatchPage(self._launch, self._status, lambda: self._job.statistics.history, self._code)
+        pages: dict[str, Callable[[], Any]] = {
+            "/status": lambda: self._status().to_json(),
+            "/stacks": partial(dict, workers={}),  # The pods have them.
+            code_profile.PATH: self._code,
+        }
+        web = http_pages.serve(self._launch.metrics, self._metrics, pages | dict(watch.pages), watch.log)
+        self._acceptor.open()
+        has_succeeded = False
+        while not (has_succeeded or self._is_terminating):
+            time.sleep(EARLY_PERIOD)
+            with self._lock:
+                self._job.poll()
+                has_succeeded = self._job.has_succeeded
+        self._acceptor.close()
+        with self._lock:
+            self._job.end()
+            self._is_finished = True
+        status = self._status()
+        self._write_output(status)
+        web.shutdown()
+        web.server_close()
+        return status if has_succeeded else None
+
+    def _terminate(self, *_: object) -> None:
+        self._is_terminating = True
+
+    def _serve(self, channel: Channel, hello: Header, _: object) -> None:
+        """Take one pod's reports, until its command has ended."""
+        pod = hello.worker
+        channel.reply(FrameKind.READY)
+        while (header := channel.header(idle=True)).kind is FrameKind.REPORT:
+            report = channel.message(header, PodReport)
+            with self._lock, suppress(OSError):  # The step log is only informational.
+                if report.problem:
+                    self._job.add_problem(pod, report.problem)
+                if report.measured is not None and not self._is_finished:
+                    self._job.add(pod, report.measured)
+        end = channel.message(header, PodEnd).end
+        with self._lock:  # The reply is sent before the main thread can see the last end, and close the connection.
+            self._job.add_end(pod, end)
+            channel.reply(FrameKind.VALUE, Verdict(self._job.explanation()))
+
+    def _status(self) -> Status:
+        with self._lock:
+            status = self._job.status(self._is_finished)
+        status.uptime_seconds = time.monotonic() - self._started
+        return status
+
+    def _code(self) -> dict[str, Any]:
+        return {"views": self._job.statistics.measured.diagnosis.code_profile()}
+
+    def _write_output(self, status: Status) -> None:
+        if self._launch.output:
+            for name, value in ((STATUS, status.to_json()), (code_profile.FILE, self._code())):
+                with suppress(OSError):
+                    private_writing.replace(Path(self._launch.output, name), json_text.dumps(value).encode())

@@ -1,0 +1,43 @@
+"""Write the termination message of a pod whose command has failed, from what its ranks and the coordinator know."""
+
+from collections.abc import Mapping, Sequence
+
+from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.exception_notes import Note
+from paceline_core.errors import UsageError
+from paceline_core.failures.process import Process
+from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
+from paceline_core.lifecycle.restart_policy import COMMAND_FAILED
+
+POD = "pod"  # This pod's name as an observer.
+TEXT_LENGTH = 500
+
+
+def describe(
+    end: CommandEnd, logged: Mapping[int, ProcessEnd | None], notes: Sequence[Note], of_job: Explanation | None
+) -> dict[str, str | bool] | None:
+    """Return the fields of the failure file, or None if the end of the pod's log says more than the ranks do.
+
+    `logged` has the pod's ranks, each with the end in its log. `of_job` is the coordinator's explanation.
+    """
+    ranks = {rank: Process(rank, end=own) for rank, own in logged.items()}
+    observers = dict.fromkeys(logged, POD)
+    failed = [each for each in outcome.with_ends(ranks, observers, {POD: end}).values() if each.has_failed]
+    found = of_job or outcome.conclude(ranks, observers, {POD: end}).explanation
+    if not failed or found is None:
+        return None
+    own = [each for each in failed if not each.may_be_victim]
+    # A tool that has started the ranks has a RANK too, so its note is told from theirs by the error.
+    culprits = {(each.rank, each.end.error, each.end.line) for each in own if each.end and each.rank in found.workers}
+    matching = (each for each in reversed(notes) if (each.rank, each.end.error, each.end.line) in culprits)
+    note = next((each for each in matching if each.traceback), None)
+    text = " ".join(note.message.split())[:TEXT_LENGTH] if note else ""
+    is_refused = note is not None and note.end.error == UsageError.__name__
+    return {
+        "kind": UsageError.__name__ if is_refused else COMMAND_FAILED,
+        "victim": not own,
+        "killed": bool(own) and found.cause == FailureCause.SIGNAL,
+        "message": text if is_refused else f"{found.message}: {text}" if text else found.message,
+        "traceback": note.traceback if note else "",
+    }

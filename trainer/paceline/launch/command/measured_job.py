@@ -1,0 +1,180 @@
+"""Combine the records of all pods into the statistics of one job, across the restarts of its launcher."""
+
+import time
+from dataclasses import replace
+
+from paceline.base.terminal import script_warnings, standard_streams
+from paceline.base.terminal.text import printable, printable_lines
+from paceline.diagnosis.analysis.job import Job
+from paceline.diagnosis.analysis.step_log import StepLog
+from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe.attempt import GRACE_SECONDS, LONGEST
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_statistics import JobStatistics
+from paceline.diagnosis.observe.log_reader import checked
+from paceline.diagnosis.telemetry import metrics
+from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline.launch.command.messages import Group, RankRecord
+from paceline_core.errors import ProtocolError, SpecError
+from paceline_core.failures import launcher_hints, stalls
+from paceline_core.failures.states import Explanation
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting.metric_series import MetricKind
+from paceline_core.status import LauncherWarning, Status
+
+APART = (
+    "the pods worker-{first} and worker-{second} have not joined one process group, so they train apart, and only the "
+    "first is analyzed; let the launcher take its nodes and its rendezvous from the PET_* variables"
+)
+
+
+class MeasuredJob:
+    """The measurements of one attempt. `statistics` are those of the latest start of the ranks. Not thread-safe.
+
+    The pods number their groups of ranks by themselves, so no number identifies a start. New statistics begin when a
+    pod that is part of the current ones sends a later group. The other pods then join with their next group, or with
+    their old one if that still makes steps.
+    """
+
+    def __init__(self, launch: Launch, instruments: Instruments) -> None:
+        self.commands: dict[str, CommandEnd] = {}  # By the pod's ordinal, which is its name as an observer.
+        self._launch = launch
+        self._metrics = instruments
+        self._groups: dict[int, Group] = {}  # Those of the current statistics, by pod.
+        self._earlier: dict[int, Group] = {}
+        self._pods: dict[int, int] = {}  # By rank.
+        self._trained: tuple[JobStatistics, dict[int, int]] | None = None  # The latest earlier start that made steps.
+        self._problems: dict[int, str] = {}  # By pod.
+        self._apart: LauncherWarning | None = None
+        self._warned = set[str]()
+        self._began = time.monotonic()
+        self._since = launch.started
+        self.statistics = self._new_statistics(Group(0, launch.world_size), StepLog(None))
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Return True if every pod's command has exited with code 0 by itself."""
+        ends = self.commands.values()
+        return len(ends) == self._launch.world_size and not any(end.exit_code or end.signal for end in ends)
+
+    def add(self, pod: int, measured: RankRecord) -> None:
+        """Add a record of one of a pod's ranks. Raises ProtocolError."""
+        group, rank = measured.group, measured.rank
+        if rank >= group.world_size:
+            raise ProtocolError("bad_worker", f"there is no rank {rank} among {group.world_size}")
+        record = checked(measured.record)
+        if group == self._earlier.get(pod) and pod not in self._groups and not record.steps:
+            return  # These are the last records of ranks that the launcher has restarted.
+        current = next(iter(self._groups.values()), None)
+        is_other_size = current is not None and current.world_size != group.world_size
+        if current is None or self._groups.get(pod, group) != group or (is_other_size and self._has_ended()):
+            self._restart(group)
+        elif is_other_size or self._pods.get(rank, pod) != pod:
+            first = self._pods.get(rank, min(self._groups))
+            if record.steps and not self._has_ended():
+                self._apart = LauncherWarning(launcher_hints.RANKS_APART, APART.format(first=first, second=pod))
+            return
+        self._groups[pod] = group
+        self._pods[rank] = pod
+        self._problems.pop(pod, None)
+        self.statistics.add(rank, record, time.monotonic())
+
+    def add_problem(self, pod: int, problem: str) -> None:
+        """Record why a pod is not measured."""
+        self._problems[pod] = printable(problem, LONGEST)
+
+    def add_end(self, pod: int, end: CommandEnd) -> None:
+        """Record the end of a pod's command."""
+        self.commands[str(pod)] = end
+
+    def poll(self) -> None:
+        """Note missing ranks and stalls, and log what is new."""
+        now = time.monotonic()
+        job = self.statistics
+        if self._pods and (len(self._pods) == len(job.measured.workers) or now > self._began + GRACE_SECONDS):
+            job.expect(self._pods.keys(), now)
+        before = job.stall
+        job.find_stall(now, self._observers(), self.commands)
+        if job.stall and job.stall.differs_from(before):
+            standard_streams.say(f"paceline: {printable_lines(job.stall.log_text(), LONGEST)}")
+        warning = self._warning()
+        for text in (*job.measured.memory_warnings(), *([warning.message] if warning else [])):
+            if text not in self._warned:
+                self._warned.add(text)
+                script_warnings.warn("%s", text)
+
+    def end(self) -> None:
+        """Close the measurements. If the command's last program has only evaluated, the training before it counts."""
+        self.statistics.measured.close()
+        if self.has_succeeded and self._trained is not None and not self.statistics.measured.version:
+            self.statistics, self._pods = self._trained
+        self.poll()
+        self.statistics.measured.end()
+
+    def explanation(self) -> Explanation | None:
+        """Return why the job has failed or makes no progress, or None if it does not."""
+        if not any(end.exit_code for end in self.commands.values()):
+            return self.statistics.stall.explanation if self.statistics.stall else None
+        if not self._pods:
+            return outcome.conclude({}, {}, self.commands).explanation
+        return self.statistics.conclude(time.monotonic(), self._observers(), self.commands).explanation
+
+    def status(self, is_finished: bool) -> Status:
+        """Return the body of /status."""
+        status = self.statistics.status(is_finished)
+        for entry in status.workers:
+            entry.pod = self._pods.get(entry.worker)
+            if entry.pod is None:
+                entry.state = "waiting"
+        status.missing = tuple(entry.worker for entry in status.workers if entry.pod is None)
+        status.ranks = len(self._pods)
+        status.native = True
+        status.level = str(self._metrics.level)
+        status.launcher_warning = self._warning()
+        status.explanation = self.explanation()
+        if not self._pods:
+            status.goodput = None  # The time of a job that is not measured is not lost.
+        return status
+
+    def _warning(self) -> LauncherWarning | None:
+        if self._problems:
+            return LauncherWarning(launcher_hints.NOT_MEASURED, self._problems[min(self._problems)])
+        if self.has_succeeded and not self._pods:
+            return LauncherWarning(launcher_hints.NOT_MEASURED, launcher_hints.NO_RANK)
+        return self._apart
+
+    def _observers(self) -> dict[int, str]:
+        return {rank: str(pod) for rank, pod in self._pods.items()}
+
+    def _has_ended(self) -> bool:
+        return self.statistics.ended.keys() >= self._pods.keys()
+
+    def _restart(self, group: Group) -> None:
+        previous = self.statistics
+        previous.measured.close()
+        if self._pods:
+            self._since = time.time()
+        launch = self._launch
+        log = StepLog(None)
+        try:
+            log = StepLog(launch.output, is_bounded=True, waits=False)
+        except OSError as error:
+            script_warnings.warn("%s cannot be written, so it has no steps: %s", launch.output, error.strerror)
+        self.statistics = self._new_statistics(group, log)
+        if previous.measured.version:
+            self._trained = previous, self._pods
+        for metric in metrics.SERVER:  # Otherwise the values of earlier ranks would stay.
+            if metric.kind is MetricKind.GAUGE and metric.labels and metric is not metrics.BUILD:
+                self._metrics.clear(metric)
+        self._earlier |= self._groups
+        self._groups = {}
+        self._pods = {}
+        self._apart = None
+        self._began = time.monotonic()
+
+    def _new_statistics(self, group: Group, log: StepLog) -> JobStatistics:
+        try:
+            job = Job.observed(self._launch.training, group.world_size, group.is_independent, self._since)
+        except SpecError as error:
+            raise ProtocolError("too_large", str(error)) from None
+        return JobStatistics(replace(job, level=self._metrics.level), stalls.MIN_SECONDS, self._metrics, log)

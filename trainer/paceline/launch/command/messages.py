@@ -1,0 +1,42 @@
+"""The messages on a pod's `ranks` connection to the coordinator."""
+
+from paceline.base.transport.messages import Message
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.rank_logs import Record
+from paceline_core.bounds import Count
+from paceline_core.failures.states import Explanation
+
+
+class Group(Message, frozen=True):
+    """One start of a pod's ranks. Each pod numbers these by itself, and its launcher may restart them."""
+
+    number: Count
+    world_size: Count
+    is_independent: bool = False  # The ranks have no process group.
+
+
+class RankRecord(Message, frozen=True):
+    """One record of a rank's log."""
+
+    group: Group
+    rank: Count
+    record: Record
+
+
+class PodReport(Message, frozen=True):
+    """The payload of REPORT: a record, or why the pod has none. It gets no reply."""
+
+    measured: RankRecord | None = None
+    problem: str = ""
+
+
+class PodEnd(Message, frozen=True):
+    """The payload of LEAVE: the end of the pod's command."""
+
+    end: CommandEnd
+
+
+class Verdict(Message, frozen=True):
+    """The reply to LEAVE: why the job has failed, as far as that is known yet."""
+
+    explanation: Explanation | None = None

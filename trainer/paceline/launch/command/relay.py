@@ -1,0 +1,191 @@
+"""Pass the records of a pod's ranks to the coordinator, and serve their metrics and stacks."""
+
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from paceline.base.terminal import script_warnings, standard_streams
+from paceline.base.terminal.text import printable
+from paceline.base.transport import endpoint
+from paceline.base.transport.channel import Channel
+from paceline.base.transport.connections import WORKER
+from paceline.base.transport.frames import FrameKind, Header
+from paceline.base.transport.messages import Hello
+from paceline.diagnosis.observe.analysis import EARLY_PERIOD, EARLY_SECONDS, PERIOD
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.rank_metrics import RankMetrics
+from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.telemetry import http_pages
+from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
+from paceline.launch.command import process_tree
+from paceline.launch.command.messages import Group, PodEnd, PodReport, RankRecord, Verdict
+from paceline.launch.command.pod_logs import PodLogs
+from paceline.launch.signals import start_without_signals
+from paceline_core.errors import PacelineError, SpecError
+from paceline_core.failures import launcher_hints
+from paceline_core.failures.states import Explanation, ProcessEnd
+from paceline_core.lifecycle.launch import Launch
+from paceline_core.reporting import metric_series
+
+ANSWER_SECONDS = 10.0
+BACKLOG = 2000  # The most records that are kept while the coordinator cannot be reached.
+FRESH_SECONDS = 3 * PERIOD  # A rank that has written no stack for this long does not respond.
+SEARCH_SECONDS = 2.0  # Between searches for a process that has imported torch without the hooks.
+LONGEST = 500  # Characters of a problem.
+
+
+class Relay:
+    """The relay of one pod. Its thread does all the work, and a failure of that thread only ends the measuring.
+
+    The main thread calls `start` before the command runs, and `finish` after it. `probe_file` is `startup.PROBE_FILE`.
+    """
+
+    def __init__(self, launch: Launch, settings: Settings, probe_file: Path) -> None:
+        self.ends: dict[int, ProcessEnd | None] = {}  # Of the latest group's ranks, according to their logs.
+        self._launch = launch
+        self._logs = PodLogs(settings)
+        self._probe_file = probe_file
+        self._metrics = Instruments((), {}, DETAILED)  # Those of the current group are registered in it.
+        self._exported: RankMetrics | None = None
+        self._group: Group | None = None
+        self._stacks: dict[int, tuple[float, Any]] = {}  # By rank, with the time at which they were read.
+        self._unsent = deque[PodReport](maxlen=BACKLOG)
+        self._channel: Channel | None = None
+        self._problem = ""
+        self._has_sent_problem = False
+        self._search_at = time.monotonic() + SEARCH_SECONDS
+        self._early_until = 0.0
+        self._end: CommandEnd | None = None
+        self._has_ended = threading.Event()
+        self._verdict: Verdict | None = None
+        self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
+
+    def start(self) -> None:
+        """Start serving and relaying."""
+        start_without_signals(self._thread)
+
+    def finish(self, end: CommandEnd, seconds: float) -> Explanation | None:
+        """Pass on the rest and the command's end within `seconds`, and return the coordinator's explanation."""
+        self._end = end
+        self._has_ended.set()
+        self._thread.join(seconds)
+        if self._problem and not self._has_sent_problem:
+            _warn(self._problem)
+        return self._verdict.explanation if self._verdict else None
+
+    def _run(self) -> None:
+        try:
+            self._serve()
+            while self._verdict is None:
+                end = self._end  # The logs are read afterwards, so they are complete for it.
+                self._read()
+                self._send(end)
+                if end is None:
+                    self._has_ended.wait(EARLY_PERIOD if time.monotonic() < self._early_until else PERIOD)
+                elif self._verdict is None:
+                    time.sleep(EARLY_PERIOD)
+        except Exception as error:
+            _warn(f"the command continues without being measured: {error!r}")
+
+    def _serve(self) -> None:
+        try:
+            http_pages.serve(self._launch.metrics, self._metrics, {"/stacks": self._current_stacks})
+        except OSError as error:
+            _warn(f"no metrics are served at {self._launch.metrics}: {error.strerror}; leave that port to Paceline")
+
+    def _current_stacks(self) -> dict[str, Any]:
+        oldest = time.monotonic() - FRESH_SECONDS
+        return {"workers": {rank: own if at > oldest else () for rank, (at, own) in dict(self._stacks).items()}}
+
+    def _read(self) -> None:
+        try:
+            for each in self._logs.read():
+                self._take(each)
+        except (SpecError, OSError) as error:
+            self._report_problem(f"some measurements are lost, which does not affect the command: {error}")
+        if self._group is None and not self._problem and time.monotonic() >= self._search_at:
+            self._search_at = time.monotonic() + SEARCH_SECONDS
+            self._report_problem(self._why_unmeasured())
+
+    def _take(self, measured: RankRecord) -> None:
+        rank, record = measured.rank, measured.record
+        if self._exported is None or measured.group != self._group:
+            self._exported = self._begin(measured.group)
+        self._exported.add(rank, record)
+        self.ends[rank] = (record.end or ProcessEnd(0)) if record.is_last else None
+        if record.is_last:
+            self._stacks.pop(rank, None)
+        elif record.stacks is not None:
+            self._stacks[rank] = time.monotonic(), record.stacks
+        self._unsent.append(PodReport(RankRecord(measured.group, rank, replace(record, stacks=None))))
+
+    def _begin(self, group: Group) -> RankMetrics:
+        """Forget the previous group, and return the metrics of this one."""
+        if self._exported is not None:
+            self._metrics.registry.unregister(self._exported.instruments)
+        exported = RankMetrics(self._launch.training, metric_series.level(self._launch.spec))
+        self._metrics.registry.register(exported.instruments)
+        self._group = group
+        self._stacks = {}
+        self.ends = {}
+        self._early_until = time.monotonic() + EARLY_SECONDS
+        return exported
+
+    def _why_unmeasured(self) -> str:
+        """Return why no rank will be measured, or "" if one still may."""
+        if not self._probe_file.exists():
+            # The hooks create the file before they import torch, so it is checked again afterwards.
+            lacks_hooks = process_tree.has_loaded_torch() and not self._probe_file.exists()
+            return launcher_hints.NO_HOOKS if lacks_hooks else ""
+        with suppress(OSError), self._probe_file.open(errors="replace") as file:
+            return file.readline(LONGEST).strip()
+        return ""
+
+    def _report_problem(self, problem: str) -> None:
+        if problem and not self._problem:
+            self._problem = printable(problem, LONGEST)
+
+    def _send(self, end: CommandEnd | None) -> None:
+        """Send what is queued. A record whose connection breaks is lost, so that none counts twice."""
+        try:
+            if self._channel is not None and self._channel.is_broken():
+                self._close()
+            if self._channel is None:
+                self._channel = self._connect()
+                self._has_sent_problem = False  # This may be a replacement of the coordinator.
+            if self._problem and not self._has_sent_problem:
+                self._channel.send_json(self._header(FrameKind.REPORT), PodReport(problem=self._problem))
+                self._has_sent_problem = True
+            while self._unsent:
+                self._channel.send_json(self._header(FrameKind.REPORT), self._unsent.popleft())
+            if end is not None:
+                self._channel.send_json(self._header(FrameKind.LEAVE), PodEnd(end))
+                self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)
+                self._close()
+        except (PacelineError, EOFError):
+            self._close()
+
+    def _connect(self) -> Channel:
+        launch = self._launch
+        hello = self._header(FrameKind.HELLO)
+        channel = endpoint.connect(
+            launch.servers[0], hello.training, launch.control_server, launch.tls, 0.0, ANSWER_SECONDS
+        )
+        channel.introduce(hello, Hello(WORKER, "ranks"))
+        return channel
+
+    def _close(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = None
+
+    def _header(self, kind: FrameKind) -> Header:
+        return Header(kind, bytes.fromhex(self._launch.training_id), self._launch.ordinal, self._launch.incarnation)
+
+
+def _warn(text: str) -> None:
+    standard_streams.say(script_warnings.PREFIX + printable(text, LONGEST))

@@ -1,0 +1,176 @@
+"""Run a worker's command once, and measure its ranks: `python -m paceline.launch.command.wrapper COMMAND ...`.
+
+The pod's entrypoint and `paceline run` start this as the worker's only process. It exits with the command's code, and
+leaves none of the command's processes behind.
+"""
+
+import os
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from paceline.base.terminal import script_warnings, standard_streams
+from paceline.diagnosis.observe import ends
+from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.probe import failure
+from paceline.launch import leftovers, startup
+from paceline.launch.command import PRIVATE_FOLDER, failure_record, process_tree
+from paceline.launch.command.relay import Relay
+from paceline.launch.signals import FORWARDED, NOT_FOUND, NOT_RUNNABLE, STOP_SIGNALS
+from paceline.launch.stopped_processes import command_pid
+from paceline_core.failures import stalls
+from paceline_core.lifecycle.launch import LAUNCHER, PREFIX, Launch
+from paceline_core.manifest.launcher import Launcher
+
+# The longest waits for the coordinator after the command has ended. It may be gone if this pod is terminating.
+END_SECONDS = 10.0
+TERMINATING_SECONDS = 1.0
+POLL_SECONDS = 0.1
+SHARED_MEMORY = "/dev/shm"  # noqa: S108 - A pod can write here even if its root file system is read-only.
+
+
+def main(command: Sequence[str]) -> int:
+    """Run the command and return its exit code, or 128 + n if signal n killed it."""
+    launch = Launch.from_environment(os.environ)
+    assert launch is not None, "only a worker is wrapped"
+    _await_rendezvous(launch)
+    # Without a role, Paceline's hooks only measure.
+    environment = {name: value for name, value in os.environ.items() if name != PREFIX + "ROLE"}
+    environment[LAUNCHER] = Launcher.COMMAND
+    folder = _private_folder(launch)
+    if folder is None:
+        problem = "the command runs without being measured, because it has no temporary folder; set TMPDIR to one"
+        standard_streams.say(script_warnings.PREFIX + problem)
+        return Command().run(command, environment)
+    try:
+        return _run_measured(command, environment, launch, folder)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _run_measured(words: Sequence[str], environment: dict[str, str], launch: Launch, folder: Path) -> int:
+    settings = Settings(
+        str(folder),
+        secrets.token_hex(4),
+        launch.training,
+        stalls.MIN_SECONDS,
+        launch.spec.observability.sample_stacks,
+        notes=str(folder / "notes"),
+        is_private=True,
+        node=launch.node,
+    )
+    probe_file = folder / "probe"
+    relay = Relay(launch, settings, probe_file)
+    relay.start()
+    command = Command()
+    variables = settings.to_environment() | {startup.PROBE_FILE: str(probe_file)}
+    code = command.run(words, startup.for_measuring(environment | variables))
+    with suppress(Exception):  # The exit code must stay the command's.
+        end = ends.of_command(settings, code, command.interrupt)
+        explanation = relay.finish(end, TERMINATING_SECONDS if end.signal else END_SECONDS)
+        if code and launch.termination_log and not end.signal:
+            fields = failure_record.describe(end, dict(relay.ends), ends.read_notes(settings), explanation)
+            if fields is not None:
+                failure.write_fields(fields, launch.termination_log)
+    return code
+
+
+class Command:
+    """The command's processes. `interrupt` is the first SIGTERM or SIGINT that this process has received, or 0."""
+
+    def __init__(self) -> None:
+        self.interrupt = 0
+        self._pid: int | None = None
+        self._code: int | None = None
+        self._shutdown: process_tree.Shutdown | None = None
+
+    def run(self, words: Sequence[str], environment: Mapping[str, str]) -> int:
+        """Run the command, end what it leaves behind, and return its exit code."""
+        leftovers.adopt_orphans()
+        for number in FORWARDED:
+            signal.signal(number, self._forward)
+        try:
+            process = subprocess.Popen(words, env=environment)
+        except OSError as error:
+            print(f"cannot run {words[0]}: {error.strerror}", file=sys.stderr)
+            return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
+        self._pid = process.pid
+        code = process.returncode = self._wait(process.pid)
+        self._pid = None
+        leftovers.end_descendants()
+        return code if code >= 0 else 128 - code
+
+    def _wait(self, pid: int) -> int:
+        """Wait for the command or, once it has been interrupted, for all of its processes, which may be saving."""
+        wake_ups, waker = socket.socketpair()
+        waker.setblocking(False)
+        signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        with wake_ups, waker:
+            while True:
+                if self.interrupt and self._shutdown is None:
+                    self._shutdown = process_tree.Shutdown(self.interrupt, pid)
+                is_left = self._shutdown is not None and self._shutdown.advance()
+                self._reap(pid)
+                if self._code is not None and not is_left:
+                    signal.set_wakeup_fd(-1)
+                    return self._code
+                wake_ups.settimeout(POLL_SECONDS if self._shutdown else None)
+                with suppress(TimeoutError):
+                    wake_ups.recv(1 << 10)
+
+    def _reap(self, command: int) -> None:
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == command:
+                    self._code = os.waitstatus_to_exitcode(ended[1])
+
+    def _forward(self, number: int, _: object) -> None:
+        if number in STOP_SIGNALS:
+            self.interrupt = self.interrupt or number
+        elif self._pid is not None and self._code is None:
+            process_tree.send(command_pid(self._pid), number)
+
+
+def _private_folder(launch: Launch) -> Path | None:
+    """Create the folder for the ranks' logs, and remove any that a killed wrapper of this pod has left."""
+    prefix = f"paceline-{launch.run_id}-{launch.name}-"
+    for parent in (os.environ.get(PRIVATE_FOLDER), SHARED_MEMORY):
+        with suppress(OSError):
+            for earlier in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*"):
+                shutil.rmtree(earlier, ignore_errors=True)
+            return Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    return None
+
+
+def _await_rendezvous(launch: Launch) -> None:
+    """Wait for the DNS name of worker 0's pod, as Kubeflow does in an init container, but at most for the start limit.
+
+    Worker 0 waits until the name has its own address, because torch decides by that whether to host the rendezvous.
+    """
+    host = os.environ.get("MASTER_ADDR", "")
+    deadline = time.monotonic() + launch.start_limit
+    has_said = False
+    while host.startswith(f"{launch.training}-worker-0.") and time.monotonic() < deadline:
+        with suppress(OSError):
+            family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+            if launch.ordinal == 0:
+                with socket.socket(family, kind) as own:
+                    own.bind(address)
+            return
+        if not has_said:
+            standard_streams.say(f"paceline: waiting for the address of {host}")
+        has_said = True
+        time.sleep(5 * POLL_SECONDS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
