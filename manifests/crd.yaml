@@ -2057,6 +2057,14 @@ spec:
                     maximum: 10000
                     minimum: 1
                     type: integer
+                  launcher:
+                    description: 'Who starts the ranks. Paceline starts the command once for each rank. Command runs it once
+                      in each pod, as a PyTorchJob does, with all of the pod''s GPUs and Kubeflow''s variables, and only measures
+                      the ranks that it starts; this needs topology AllReduce. Default: Paceline.'
+                    enum:
+                    - Paceline
+                    - Command
+                    type: string
                   minReplicas:
                     maximum: 10000
                     minimum: 1
@@ -2078,7 +2086,7 @@ spec:
                     description: 'Processes per worker pod, each a worker with its own rank: a number, or Auto for one per
                       GPU in the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod''s processes
                       average their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs.
-                      Default: Auto.'
+                      With launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.'
                   replaceStragglers:
                     description: 'Replace a lasting straggler, preferably on another node. Requires `checkpoint`, and does
                       not count against `backoffLimit`. Default: off.'
@@ -2301,6 +2309,8 @@ spec:
                   message: '`minReplicas` is more than `replicas`'
                 - rule: '!has(self.onLoss) || self.onLoss == ''Wait'' || has(self.minReplicas)'
                   message: '`onLoss` needs `minReplicas`: set the minimum number of worker pods'
+                - rule: has(self.launcher) == has(oldSelf.launcher) && (!has(self.launcher) || self.launcher == oldSelf.launcher)
+                  message: '`workers.launcher` cannot be changed: delete and recreate the training'
                 - rule: has(self.minReplicas) == has(oldSelf.minReplicas) && (!has(self.minReplicas) || self.minReplicas ==
                     oldSelf.minReplicas)
                   message: '`workers.minReplicas` cannot be changed: delete and recreate the training'
@@ -2526,7 +2536,8 @@ spec:
                       name. Default: paceline.dev/operator.'
                     type: string
                   startTimeoutSeconds:
-                    description: 'Timeout for all processes to join, in seconds. Default: 600.'
+                    description: 'Timeout for all processes to join once the first worker has, in seconds. If no worker joins
+                      within it, the training only gets a warning. Default: 600.'
                     exclusiveMinimum: true
                     maximum: 315360000
                     type: number
@@ -2573,6 +2584,27 @@ spec:
                 == 0 || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || self.runPolicy.backoffLimit > 0'
               message: '`parameterServer.replication` needs a `runPolicy.backoffLimit` of at least 1: the training restarts
                 after a server is lost'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || self.topology == ''AllReduce'''
+              message: '`workers.launcher: Command` needs `topology: AllReduce`: change the topology, or remove the launcher'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.checkpoint)'
+              message: '`checkpoint` does not apply with `workers.launcher: Command`, which only measures: remove it, and
+                let the script save and load its own checkpoints'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.gradients)'
+              message: '`gradients` does not apply with `workers.launcher: Command`, which only measures: remove it, and set
+                this in the script'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.allReduce) || !has(self.allReduce.backend)
+                || self.allReduce.backend == ''Auto'''
+              message: '`allReduce.backend` does not apply with `workers.launcher: Command`, which only measures: remove it,
+                and choose the backend in the script'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.workers.collectGarbageEverySteps)'
+              message: '`workers.collectGarbageEverySteps` does not apply with `workers.launcher: Command`, which only measures:
+                remove it, and call gc.collect() in the script'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.workers.minReplicas)'
+              message: '`workers.minReplicas` does not apply with `workers.launcher: Command`, which only measures: remove
+                it; all pods restart when one is lost'
+            - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.workers.replaceStragglers)'
+              message: '`workers.replaceStragglers` does not apply with `workers.launcher: Command`, which only measures:
+                remove it'
             - rule: '!has(self.gradients) || !has(self.gradients.encoding) || self.gradients.encoding == ''Float32'' || !(self.topology
                 == ''ParameterServer'' && (has(self.parameterServer) && has(self.parameterServer.strategy) ? self.parameterServer.strategy
                 : ''Synchronous'') in [''LocalSteps''] || self.topology == ''AllReduce'' && false)'
@@ -2731,6 +2763,9 @@ spec:
                   summary:
                     type: string
                     description: Ready or succeeded pods, out of the desired number.
+              ranks:
+                type: integer
+                description: 'With launcher Command: the ranks that it has started, as far as they are measured.'
               step:
                 type: integer
                 description: Steps completed by every worker.

@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar
 from paceline_core.lifecycle.launch import Role
 from paceline_operator import clock
 from paceline_operator.apply import Applier
-from paceline_operator.decisions import in_place, observe, pod_failures, status, training_answer
+from paceline_operator.decisions import in_place, join_timeout, observe, pod_failures, status, training_answer
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision, Observed
 from paceline_operator.decisions.observe import Pod, Trouble
@@ -147,7 +147,8 @@ class Reconciler:
             items, status.status, observed, decision, progress, warnings, before, refusal, volume_warning
         )
         wait = await self._writer.write(training, {**after, **queueing.status}, now)
-        return pause or min((t for t in (decision.requeue_after, wait) if t is not None), default=None)
+        overdue = join_timeout.seconds_left(observed, progress, after)
+        return pause or min((t for t in (decision.requeue_after, wait, overdue) if t is not None), default=None)
 
     async def _verify_cache(self, key: Key, observed: Observed, decision: Decision) -> float | None:
         """Return a requeue delay if the cache may be incomplete for this decision, or None if it can be trusted."""
@@ -188,14 +189,14 @@ class Reconciler:
             observed = replace(observed, last_seen=last_seen)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _control_server(servers) if state.result is None else None
-        world_size = observed.as_started.spec.world_size
+        world_size = observed.as_started.spec.expected_ranks
         polled = self._poller.follow(key, first, world_size)
         progress = training_answer.final_progress(servers, world_size) or polled
         if polled is not None:
             self._reports[key] = (subject.uid, state.attempt), polled
         attempt, last = self._reports.get(key, (None, TrainingProgress()))
         if attempt == (subject.uid, state.attempt) and state.result is None:
-            observed = replace(observed, memory=last.memory, stall=last.explanation)
+            observed = replace(observed, memory=last.memory, stall=last.explanation, pod_of_rank=last.pod_of_rank)
         else:
             self._reports.pop(key, None)
         return _with_answer(observed, servers, progress), progress

@@ -7,7 +7,10 @@ from typing import Any
 import pytest
 import yaml
 
+from paceline_core.manifest.launcher import refusal
+from paceline_core.spec import NEEDS_RING
 from tests.cluster.conftest import ROOT, Trainings, temporary_namespace, training, wait_for
+from tests.support.command_launcher import REFUSED
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("admission")]
 SLEEP = ["sleep", "300"]
@@ -120,6 +123,14 @@ def test_immutable_fields_cannot_be_changed(namespace: Trainings, path: str, val
     after["spec"]["runPolicy"] = before["spec"]["runPolicy"]
     answer = namespace.apply(after, check=False)
     assert "cannot be changed: delete and recreate the training" in answer
+
+
+@pytest.mark.parametrize("field", REFUSED)
+def test_setting_that_needs_pacelines_launcher_is_refused(namespace: Trainings, field: str) -> None:
+    manifest = training("command", SLEEP, strategy="AllReduce")
+    manifest["spec"]["workers"]["launcher"] = "Command"
+    REFUSED[field](manifest["spec"])
+    assert (NEEDS_RING if field == "topology" else refusal(field)) in namespace.apply(manifest, check=False)
 
 
 def test_run_policy_can_be_changed(namespace: Trainings) -> None:

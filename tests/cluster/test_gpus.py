@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,9 +15,11 @@ from tests.cluster.conftest import (
     GPU,
     IMAGE,
     OWN_ONLY,
+    ROOT,
     SETTINGS,
     Trainings,
     advertised_gpus,
+    checkpoint_volume,
     container_of,
     example,
     images,
@@ -25,6 +29,7 @@ from tests.cluster.conftest import (
 from tests.cuda import mock
 from tests.observability.prometheus import Api
 from tests.support.charts_monitoring import snippet
+from tests.support.script_edits import edited
 
 pytestmark = [pytest.mark.slow, pytest.mark.sweep, pytest.mark.exclusive, pytest.mark.timeout(1500), OWN_ONLY]
 MOCK_IMAGE = "localhost/trainer-on-mock:1"
@@ -112,3 +117,33 @@ def test_gpu_example_survives_a_lost_pod_and_names_a_slow_device(
     trainings.apply(on_mock(name))
     assert final_weights(trainings, name) == disturbed
     assert trainings.status(name)["failures"] == []
+
+
+def test_command_example_resumes_to_torchruns_weights(prometheus: Api, trainings: Trainings) -> None:
+    manifest = example("command")
+    trainer = container_of(manifest)
+    trainer |= {key: container_of(on_mock("gpu-allreduce"))[key] for key in ("image", "resources", "env")}
+    # The tests' image has torch and the mock on its PYTHONPATH. The command still drops Paceline's hooks from it.
+    trainer["command"][-1] = edited(trainer["command"][-1], {"PYTHONPATH=.": f"PYTHONPATH=.:{MOCK_FOLDER}:/opt/links"})
+    with checkpoint_volume(trainings):
+        trainings.apply(manifest)
+        assert wait_for(lambda: trainings.status("command").get("slowestWorker"), "the straggler", 600) == "worker-3"
+        trainings.kubectl("delete", "pod", "command-worker-1", "--grace-period=1", "--wait=false")
+        status = trainings.wait("command")
+    log = trainings.kubectl("logs", "command-worker-0")
+    assert (status["phase"], status["attempt"], status["restarts"], status["ranks"]) == ("Succeeded", 1, 0, 4), log
+    assert status["findings"][0]["workers"] == "worker-3"
+    assert int(re.search(r"rank 0 resumes after step (\d+)", log)[1]) >= 20
+
+    def series(metric: str) -> list[dict[str, str]]:
+        query = f'max_over_time({metric}{{namespace="{trainings.namespace}"}}[1h]) > 0'
+        return [labels for labels, _ in prometheus.ask(query)]
+
+    assert {labels["worker"] for labels in series("paceline_worker_gradient_latency_seconds_sum")} == WORKERS
+    assert {(labels["device"], labels["backend"]) for labels in series("paceline_worker_info")} == {
+        ("Mock GPU", "nccl")
+    }
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    control = [sys.executable, "-m", "tests.cuda", *torchrun, "--nproc-per-node=4", "-m", "paceline.examples.ddp"]
+    digest = re.search(r"SHA-256 \w{64}", subprocess.check_output(control, cwd=ROOT, text=True))[0]
+    assert digest in log

@@ -302,6 +302,7 @@ while True:
 """
 
 
+@pytest.mark.sweep  # The next test scrapes the same probe's metrics.
 def test_prometheus_names_the_slow_rank_of_an_observed_job(watched: Watched, trainings: Trainings) -> None:
     watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
     _, service, job = yaml.safe_load_all((ROOT / "manifests/observed-job.yaml").read_text())
@@ -324,3 +325,45 @@ def test_prometheus_names_the_slow_rank_of_an_observed_job(watched: Watched, tra
         wait_for(lambda: watched.api.ask('training_worker:paceline_lag_share:ratio5m{training="observed"}'), "its lag")
         assert wait_for(lambda: observed.training("observed").shown(*table), "the dashboard")[0][0] == "1"
         wait_for(lambda: "worker-1 makes the others wait" in paceline("top", f"{folder}/observed"), "the folder")
+
+
+# Two ranks for each pod, from one import of torch. Rank 3 is slow, and the second start ends when it is told to.
+OWN_RANKS = """
+import os, pathlib, time, torch, torch._dynamo, torch.distributed as dist
+def main(index):
+    rank = 2 * int(os.environ["PET_NODE_RANK"]) + index
+    dist.init_process_group("gloo", rank=rank, world_size=4)
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    ends = torch.zeros(1)
+    while not ends:
+        model(torch.randn(2)).sum().backward()
+        ends += pathlib.Path("/tmp/finish").exists()
+        dist.all_reduce(ends)
+        optimizer.step()
+        time.sleep(0.2 * (rank == 3))
+torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
+"""
+
+
+def test_command_is_measured_and_restarts_in_place_after_a_lost_pod(watched: Watched, trainings: Trainings) -> None:
+    watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
+    shell = 'PYTHONPATH=.:/opt/links python -c "$0" | cat'  # The tests' image keeps torch in /opt/links.
+    manifest = training("own", ["sh", "-c", shell, OWN_RANKS], workers=2, strategy="AllReduce", backoffLimit=0)
+    manifest["spec"]["workers"]["launcher"] = "Command"
+    trainings.apply(manifest)
+    assert wait_for(lambda: trainings.status("own").get("slowestWorker"), "the straggler", 300) == "worker-3"
+    assert trainings.status("own")["ranks"] == 4
+    query = 'paceline_worker_gradient_latency_seconds_count{training="own"} > 0'
+    expected = {(str(rank), f"own-worker-{rank // 2}") for rank in range(4)}
+    wait_for(lambda: {(each["worker"], each["pod"]) for each, _ in watched.api.ask(query)} == expected, "all ranks")
+    assert "worker-3 makes the others wait" in paceline("top", "own", "-n", trainings.namespace)
+    assert "worker-3" in paceline("stacks", "own", "-n", trainings.namespace)
+
+    kept = trainings.pods("own", "worker")[1]["metadata"]["uid"]
+    trainings.kubectl("delete", "pod", "own-worker-0", "--wait=false")
+    trainings.until("own", attempt=1, reason="Training")
+    trainings.kubectl("exec", "own-worker-1", "--", "touch", "/tmp/finish")
+    status = trainings.wait("own")
+    assert (status["phase"], status["restarts"], status["inPlaceRestarts"], status["ranks"]) == ("Succeeded", 0, 1, 4)
+    assert trainings.pods("own", "worker")[1]["metadata"]["uid"] == kept

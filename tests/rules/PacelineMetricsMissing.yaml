@@ -72,3 +72,11 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: PacelineMetricsMissing, exp_alerts: []}
       - {eval_time: 25m, alertname: PacelineMetricsMissing, exp_alerts: []}
+
+  - name: a command that is not measured has its own warning
+    interval: 30s
+    input_series:
+      - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x60}
+      - {series: 'paceline_training_reason{namespace="ml",training="a",reason="NotMeasured"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: PacelineMetricsMissing, exp_alerts: []}

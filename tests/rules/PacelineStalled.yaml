@@ -139,3 +139,11 @@ tests:
               summary: "ml/a is running, but has not completed a step for 6m 0s (limit 5m 0s)."
               description: *first
               runbook_url: *page
+
+  - name: a command that is not measured has its own warning
+    interval: 30s
+    input_series:
+      - {series: 'paceline_training_phase{namespace="ml",training="a",phase="Running"}', values: 1x60}
+      - {series: 'paceline_training_reason{namespace="ml",training="a",reason="NotMeasured"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: PacelineStalled, exp_alerts: []}

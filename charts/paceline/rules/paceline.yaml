@@ -244,6 +244,7 @@ groups:
             or
             (training:paceline_active:group unless on (namespace, training) paceline_training_phase)
           )
+          unless on (namespace, training) paceline_training_reason{reason="NotMeasured"}
         labels: {severity: critical}
         annotations:
           summary: >-
@@ -266,6 +267,7 @@ groups:
             paceline_server_connected_workers
             and on (namespace, training) (paceline_worker_info or paceline_server_worker_gradient_latency_seconds)
           )
+          unless on (namespace, training) paceline_training_reason{reason="NotMeasured"}
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -92,7 +92,7 @@ def _straggler(observed: Observed) -> Pod | None:
 
 def _workers(observed: Observed, ranks: frozenset[int]) -> list[Pod]:
     """Return the running pods of these ranks."""
-    ordinals = {rank // observed.spec.workers.processes for rank in ranks}
+    ordinals = {observed.ordinal_of(rank) for rank in ranks}
     pods = observed.current if ordinals else ()
     return [p for p in pods if p.is_worker and p.ordinal in ordinals and p.phase == "Running" and not p.stopped]
 

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from paceline_core.manifest.launcher import COMMAND
 from paceline_core.manifest.run_policy import CleanPodPolicy
 from paceline_operator.decisions import failure_policy, in_place, training_answer
 from paceline_operator.decisions.decision import REQUEUE_SECONDS, Decision, Observed, clear, finish, soonest
@@ -30,6 +31,9 @@ def complete(observed: Observed) -> Decision:
     The servers are expected to succeed too, unless one fails while saving or no worker ever joined them.
     """
     late = waited_for(observed)
+    if observed.spec.runs_command:  # Its coordinator only has a summary to add.
+        left = REJOIN_SECONDS - seconds_since_last_worker(observed)
+        return Decision(observed.state, requeue_after=left) if late and left > 0 else _succeed(observed)
     saves = pod_templates.saves(observed.spec)
     servers = [p for p in observed.current if not p.is_worker and p.phase != "Succeeded" and p not in late]
     failed = [(p, c) for p, c in failure_policy.unrecorded(observed, servers) if c.counted or saves]
@@ -40,13 +44,7 @@ def complete(observed: Observed) -> Decision:
     if saves and (missing := failure_policy.check_missing(observed)) is not None:
         return missing
     if not late or (observed.awaits_rejoin and seconds_since_last_worker(observed) >= REJOIN_SECONDS):
-        caveats = training_answer.caveats(observed.current)
-        return finish(
-            observed,
-            "Succeeded",
-            "TrainingSucceeded",
-            "; ".join(["all workers have finished their scripts", *caveats]),
-        )
+        return _succeed(observed)
     may_save = observed.state.joined or observed.replaceable is None
     limit = SAVING_SECONDS if may_save else UNJOINED_SECONDS
     wait = seconds_since_last_worker(observed) - limit
@@ -60,7 +58,14 @@ def complete(observed: Observed) -> Decision:
         return finish(observed, "Failed", "ServersNotEnded", message)
     calls = "init_process_group() or paceline.distribute()" if observed.spec.ring else "paceline.distribute()"
     message = f"all scripts finished, but no worker joined {names}: check that the script calls {calls}"
+    if observed.spec.ring:
+        message += f". If the command starts its own ranks, set {COMMAND}"
     return finish(observed, "Failed", "NeverJoined", message)
+
+
+def _succeed(observed: Observed) -> Decision:
+    message = "; ".join(["all workers have finished their scripts", *training_answer.caveats(observed.current)])
+    return finish(observed, "Succeeded", "TrainingSucceeded", message)
 
 
 def waited_for(observed: Observed) -> list[Pod]:

@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from paceline_core.failures import launcher_hints
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.restart_policy import CHECKPOINT_SKIPPED
-from paceline_operator.decisions import completion, resumption, slow_starts
+from paceline_operator.decisions import completion, join_timeout, resumption, slow_starts
 from paceline_operator.decisions.decision import COORDINATOR, Decision, Observed, pods_of
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.decisions.pod_failures import SLOW_START
@@ -106,22 +107,27 @@ def _phase(
             text_ = f"{replaced.message}. It is being replaced; the others {others}"
             return CurrentPhase("Running", replaced.reason, text_)
         return CurrentPhase("Pending", "PodsStarting", f"{begun} of {wanted} pods have started{_awaited(observed)}")
-    return _running(progress, before, state.attempt)
+    return _running(observed, progress, before, state.attempt)
 
 
-def _running(progress: TrainingProgress | None, before: Object, attempt: int) -> CurrentPhase:
+def _running(observed: Observed, progress: TrainingProgress | None, before: Object, attempt: int) -> CurrentPhase:
     """Describe a training whose pods have all started."""
     # An operator that has just started has not polled yet, so it relies on the previous status.
     previous = before.get("reason") if attempt == before.get("attempt", 0) else None
-    if progress is None and previous == STALLED:
-        return CurrentPhase("Running", STALLED, before["message"].partition(f"; {HELD}")[0])
+    if progress is None and previous in (STALLED, join_timeout.NOBODY_JOINED, *launcher_hints.REASONS):
+        return CurrentPhase("Running", previous, before["message"].partition(f"; {HELD}")[0])
     if progress is not None and progress.stall:
         return CurrentPhase("Running", STALLED, progress.stall)
+    if warning := (progress and progress.launcher_warning) or join_timeout.warning(observed, progress, before):
+        return CurrentPhase("Running", warning.reason, warning.message)
     transfer = progress.checkpoint.transfer if progress and progress.checkpoint else None
     if transfer and transfer.operation == "restoring":
         return CurrentPhase("Running", "Restoring", transfer.message or "restoring a checkpoint")
     if not (progress.training if progress else previous == "Training"):
-        return CurrentPhase("Running", "WorkersJoining", "all pods are running; waiting for every worker to join")
+        awaited = "the command's ranks to train" if observed.spec.runs_command else "every worker to join"
+        return CurrentPhase("Running", join_timeout.JOINING, f"all pods are running; waiting for {awaited}")
+    if ranks := progress.ranks if progress else before.get("ranks"):
+        return CurrentPhase("Running", "Training", f"{ranks:,} {'ranks are' if ranks > 1 else 'rank is'} training")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))
 
 

@@ -54,6 +54,7 @@ class Observed:
     # These are as last reported in this attempt.
     memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank.
     stall: Explanation | None = None
+    pod_of_rank: Mapping[int, int] = field(default_factory=dict)  # With the launcher Command, which chooses them.
 
     @property
     def scales(self) -> bool:
@@ -73,10 +74,16 @@ class Observed:
         """Return the pods of the current attempt."""
         return [p for p in self.pods if p.attempt == self.state.attempt]
 
-    def ranks_of(self, pod: Pod) -> range:
+    def ranks_of(self, pod: Pod) -> Sequence[int]:
         """Return the ranks of a pod's workers."""
+        if self.spec.runs_command:
+            return [rank for rank, ordinal in self.pod_of_rank.items() if pod.is_worker and ordinal == pod.ordinal]
         processes = self.spec.workers.processes if pod.is_worker else 0
         return range(pod.ordinal * processes, (pod.ordinal + 1) * processes)
+
+    def ordinal_of(self, rank: int) -> int | None:
+        """Return the ordinal of a rank's pod, or None if it is not known."""
+        return self.pod_of_rank.get(rank) if self.spec.runs_command else rank // self.spec.workers.processes
 
     def is_transferring(self, pod: Pod) -> bool:
         """Return True if the pod restores or stores its results, or holds them for the client."""

@@ -2,11 +2,12 @@
 
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.memory import MemoryStatus
+from paceline_core.failures import launcher_hints
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 from paceline_operator.decisions.decision import Observed
-from paceline_operator.decisions.observe import Pod
+from paceline_operator.decisions.observe import ContainerExit, Pod
 from paceline_operator.decisions.pod_failures import FailureCause
 
 TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
@@ -33,7 +34,17 @@ def explained(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     failed = Process(None, pod.node, step, None, end, memory, cause.message.rstrip("."))
     # A node is named only if there is another.
     other = next((each.node for each in observed.current if each.node not in (None, pod.node)), None)
-    return explain([failed, Process(None, other)], observed.stall).message
+    message = explain([failed, Process(None, other)], observed.stall).message
+    hint = None if has_trained else _launcher_hint(observed, pod, pod.end)
+    return message if hint is None else f"{message}. {hint}"
+
+
+def _launcher_hint(observed: Observed, pod: Pod, end: ContainerExit) -> str | None:
+    spec = observed.spec
+    if not (pod.is_worker and spec.ring) or spec.runs_command:
+        return None
+    output = f"{end.details['kind']}: {end.details.get('message')}" if "kind" in end.details else end.message
+    return launcher_hints.before_joining(output, hides_gpus=spec.workers.has_devices and spec.workers.processes > 1)
 
 
 def _fastest_growing(observed: Observed, pod: Pod, on_device: bool) -> MemoryStatus | None:

@@ -78,6 +78,9 @@ def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
 
 def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision:
     """Record the root cause of these failures, or all of them at once if each pod is replaced individually."""
+    if observed.spec.runs_command and (lost := [(p, c) for p, c in failed if not p.is_worker]):
+        # The command does not need its coordinator, so no failure of that one counts or restarts anything else.
+        return _record(observed, [_failure(observed, p.replica, p, replace(c, counted=False)) for p, c in lost], False)
     victims = [p for p, c in failed if c.victim]
     behind = _cause_of_victims(observed, victims) if victims else None
     counted = behind is None or behind.counted

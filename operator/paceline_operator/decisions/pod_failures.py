@@ -10,6 +10,7 @@ from paceline_core.lifecycle.restart_policy import (
     ABORTED,
     BATCH_NEEDED,
     CHECKPOINT_SKIPPED,
+    COMMAND_FAILED,
     DECLARED_LOST,
     QUARANTINED,
     RESULTS_NOT_SAVED,
@@ -99,6 +100,9 @@ def _exited(pod: Pod, end: ContainerExit) -> FailureCause:
             return FailureCause(kind, detail, counted)
         if kind in (HUNG, CHECKPOINT_SKIPPED):
             return FailureCause(kind, message, counted, self_reported=True)
+        if kind == COMMAND_FAILED:
+            message = f"the command of pod {pod.replica} ended with exit code {end.code}: {message.rstrip('.')}"
+            return FailureCause(kind, message, victim=bool(end.details.get("victim")), self_reported=True)
         if kind == RESULTS_NOT_SAVED:
             return FailureCause(kind, f"{pod.replica}: {message}", permanent=True, self_reported=True)
         if kind == DECLARED_LOST:

@@ -60,6 +60,8 @@ def figures(observed: Observed, progress: TrainingProgress | None, before: Mappi
 
 def next_attempt(spec: TrainingSpec, status: Mapping[str, Any]) -> str:
     """Describe where the next attempt starts, as a sentence without a full stop."""
+    if spec.runs_command:
+        return "All commands start again"  # Only they know whether they have a checkpoint.
     if spec.checkpoint is None:
         return FROM_SCRATCH
     known = status.get("checkpoint")

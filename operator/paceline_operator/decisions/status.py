@@ -7,6 +7,7 @@ from typing import Any
 
 from paceline_core.diagnosis import memory
 from paceline_core.diagnosis.findings import FindingCause
+from paceline_core.failures.launcher_hints import NOT_MEASURED
 from paceline_core.lifecycle import restart_policy
 from paceline_core.manifest import results_policy
 from paceline_core.reporting import metric_series
@@ -91,6 +92,7 @@ def status(
         facts[MEMORY_GROWING] = growing
     if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
         facts[results_policy.CONDITION] = results
+    is_measured = not _is_unmeasured(decision.state, current, progress)
     return {
         "observedGeneration": observed.generation,
         "phase": current.phase,
@@ -101,7 +103,7 @@ def status(
         **decision.state.to_status(),
         **_figures(observed, progress, before),
         **saved,
-        **_goodput(observed, decision.state, desired_workers, progress, before),
+        **(_goodput(observed, decision.state, desired_workers, progress, before) if is_measured else {}),
         "conditions": _conditions(facts, before.get("conditions", ()), observed.generation, observed.now),
     }
 
@@ -221,6 +223,12 @@ def _cause_note(cause: str | None) -> str:
     return f"; cause: {CAUSE_TEXT.get(FindingCause(cause), cause.replace('_', ' '))}" if cause else ""
 
 
+def _is_unmeasured(state: PersistedState, current: CurrentPhase, progress: TrainingProgress | None) -> bool:
+    """Return True for a command that runs without measured ranks, all of whose time would count as its start."""
+    has_ended_without = state.result is not None and progress is not None and progress.ranks == 0
+    return not (state.joined or state.trained) and (current.reason == NOT_MEASURED or has_ended_without)
+
+
 def _stage(observed: Observed, state: PersistedState, desired_workers: int, progress: TrainingProgress | None) -> Stage:
     """Return the goodput stage that the training is in."""
     if state.result is not None or state.suspended:
@@ -258,6 +266,10 @@ def _figures(observed: Observed, progress: TrainingProgress | None, before: Obje
         "workers": _count([p for p in pods if p.is_worker], workers, observed.ended_workers),
         "servers": _count([p for p in pods if not p.is_worker], len(pods_of(observed.spec)) - workers),
     }
+    if progress is not None and progress.ranks is not None:
+        out["ranks"] = progress.ranks
+    elif "ranks" in before and observed.state.attempt == before.get("attempt", 0):
+        out["ranks"] = before["ranks"]
     kept = (
         "step",
         "totalSteps",

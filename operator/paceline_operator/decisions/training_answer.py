@@ -17,6 +17,7 @@ from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause, Location, names
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.diagnosis.memory import MemoryStatus
+from paceline_core.failures import launcher_hints
 from paceline_core.failures.states import Explanation
 from paceline_core.reporting import finiteness, shortfalls
 from paceline_core.reporting.number_ranges import numbers
@@ -24,6 +25,7 @@ from paceline_core.status import (
     BriefFinding,
     CheckpointStatus,
     GoodputStatus,
+    LauncherWarning,
     StallStatus,
     Status,
     Summary,
@@ -83,6 +85,11 @@ class TrainingProgress:
     findings: tuple[BriefFinding, ...] = ()  # Older trainers report none.
     skipped_updates: int = 0  # In this attempt. Older trainers report none.
     memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank. Older trainers report none.
+    has_workers: bool = True  # At least one has joined.
+    launcher_warning: LauncherWarning | None = None
+    # These are set only with the launcher Command.
+    ranks: int | None = None
+    pod_of_rank: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def slowest_rank(self) -> int | None:
@@ -105,7 +112,9 @@ class TrainingProgress:
         found = status.explanation
         # If the others continue without a lost worker, its replacement may restart from step 0.
         combine = max if modes.mode(status.strategy).knobs.continues_without_worker else min
-        step = combine((w.step for w in workers if w.state != "lost"), default=0)
+        is_command = status.ranks is not None
+        unknown = ("lost", "waiting") if is_command else ("lost",)
+        step = combine((w.step for w in workers if w.state not in unknown), default=0)
         return replace(
             cls._from_shared_fields(status, step, at),
             total_steps=max((w.total_steps for w in workers if w.total_steps), default=None),
@@ -113,10 +122,13 @@ class TrainingProgress:
             reported=_reported(item for w in workers for item in w.reported.items()),
             slow_worker=_slow_worker(workers),
             advice=status.advice if status.advice and _is_valid_advice(status.advice) else None,
-            training=not status.missing,
+            training=bool(status.ranks) if is_command else not status.missing,
+            has_workers=len(status.missing) < len(workers),
+            pod_of_rank={w.worker: w.pod for w in workers if w.pod is not None},
             replaceable=frozenset(w.worker for w in workers if w.kept_step is not None),
             servers_end=status.servers_end,
-            done=frozenset(w.worker for w in workers if w.done),
+            # A command may have more to do after its ranks have ended.
+            done=frozenset(w.worker for w in workers if w.done and not is_command),
             lost={w.worker: w.lost.incarnation for w in workers if w.lost and w.lost.seconds >= LOST_SECONDS},
             stall=_text(stall.message, STALL_LENGTH) or None,
             hung=_ranks(stall.hung, len(workers)),
@@ -132,17 +144,19 @@ class TrainingProgress:
             raise ValueError("the summary has no valid step")
         return replace(
             cls._from_shared_fields(summary, summary.step, None),
-            total_steps=summary.step,
+            total_steps=None if summary.ranks == 0 else summary.step,
             loss=None if summary.loss is None else _mean([summary.loss]),
             reported=_reported(summary.reported.items()),
             training=True,
-            done=_ranks(summary.done, world_size),
+            done=_ranks(summary.done if summary.ranks is None else "", world_size),
         )
 
     @classmethod
     def _from_shared_fields(cls, report: Status | Summary, step: int, at: float | None) -> "TrainingProgress":
         return cls(
-            step=step,
+            step=None if report.ranks == 0 else step,
+            ranks=report.ranks,
+            launcher_warning=_launcher_warning(report),
             straggler=_straggler(report.verdict) if report.verdict else None,
             # A finding with a cause of a newer release is left out.
             findings=tuple(_finding(f) for f in report.findings[:FINDINGS] if _cause(f.cause) and 0 <= f.cost <= 1),
@@ -174,7 +188,7 @@ def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointStatus | None:
 
 
 def caveats(pods: Sequence[Pod]) -> list[str]:
-    """Return what the control server reported about non-finite values, skipped updates and failed saves."""
+    """Return what the control server reported about non-finite values, the launcher, skipped updates and saves."""
     data = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     summary = Summary.from_json(data) if isinstance(data, dict) else Summary()
     loss = summary.loss_not_finite
@@ -183,8 +197,17 @@ def caveats(pods: Sequence[Pod]) -> list[str]:
         messages.append(finiteness.of_loss(loss.worker, loss.step, loss.value))
     if summary.weights_not_finite is not None:
         messages.append(finiteness.of_weights(_text(summary.weights_not_finite, NAME_LENGTH)))
+    if warning := _launcher_warning(summary):
+        messages.append(warning.message)
     saves = _checkpoint(summary.checkpoint) or CheckpointStatus()
     return messages + shortfalls.describe(summary.skipped_updates, saves.failed, saves.error)
+
+
+def _launcher_warning(report: Status | Summary) -> LauncherWarning | None:
+    warning = report.launcher_warning
+    if warning is None or warning.reason not in launcher_hints.REASONS:
+        return None
+    return LauncherWarning(warning.reason, _text(warning.message, STALL_LENGTH))
 
 
 def _ranks(written: str, world_size: int) -> frozenset[int]:

@@ -76,6 +76,7 @@ def _figures() -> dict[str, Schema]:
     return {
         "workers": _count("The worker pods."),
         "servers": _count("The server pods, or the coordinator."),
+        "ranks": _of("integer", "With launcher Command: the ranks that it has started, as far as they are measured."),
         "step": _of("integer", "Steps completed by every worker."),
         "totalSteps": _of("integer", "Total steps per worker, if the script reports it."),
         "progress": _of("string", "Percentage of steps completed."),

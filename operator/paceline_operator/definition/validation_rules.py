@@ -6,10 +6,12 @@ from paceline_core import modes
 from paceline_core.knobs import Encoding
 from paceline_core.manifest.checkpoint_policy import MISSING_SCHEDULE
 from paceline_core.manifest.gang import UNUSED_QUEUE, WITH_QUEUES
+from paceline_core.manifest.launcher import NEEDS_PACELINE, Launcher, refusal
 from paceline_core.spec import (
     LOCAL_STEPS_SEND_NO_GRADIENTS,
     MEMBERS,
     MIN_REPLICATED_SERVERS,
+    NEEDS_RING,
     SERVERS_FIELD,
     STRAGGLERS_NEED_CHECKPOINT,
     Topology,
@@ -131,6 +133,19 @@ ENCODING_RULE = {
     f"|| !({_mode_is_in(modes.names(lambda mode: mode.knobs.local is not None))})",
     "message": LOCAL_STEPS_SEND_NO_GRADIENTS,
 }
+RING = next(filter(is_ring, Topology))
+PACELINE_LAUNCHES = f"!has(self.workers.launcher) || self.workers.launcher != '{Launcher.COMMAND}'"
+# For the fields whose presence is not enough: the condition that they have their default.
+DEFAULT_OF = {
+    "allReduce.backend": "!has(self.allReduce) || !has(self.allReduce.backend) || self.allReduce.backend == 'Auto'"
+}
+LAUNCHER_RULES = [
+    {"rule": f"{PACELINE_LAUNCHES} || self.topology == '{RING}'", "message": NEEDS_RING},
+    *(
+        {"rule": f"{PACELINE_LAUNCHES} || {DEFAULT_OF.get(field, f'!has(self.{field})')}", "message": refusal(field)}
+        for field in NEEDS_PACELINE
+    ),
+]
 WORKERS_RULES = [
     {
         "rule": f"!has(self.minReplicas) || self.minReplicas <= {REPLICAS.format('self')}",
@@ -159,7 +174,14 @@ TEMPLATE_RULES = [
 
 def add_to(spec: Schema) -> None:
     """Add the rules to the spec's schema."""
-    spec["x-kubernetes-validations"] = [*SPEC_RULES, *SCALING_RULES, *REPLICATION_RULES, ENCODING_RULE, MANAGER_RULE]
+    spec["x-kubernetes-validations"] = [
+        *SPEC_RULES,
+        *SCALING_RULES,
+        *REPLICATION_RULES,
+        *LAUNCHER_RULES,
+        ENCODING_RULE,
+        MANAGER_RULE,
+    ]
     properties = spec["properties"]
     properties[SERVERS_FIELD]["x-kubernetes-validations"] = SERVER_RULES
     properties["checkpoint"]["x-kubernetes-validations"] = CHECKPOINT_RULES

@@ -24,6 +24,8 @@ Object = dict[str, Any]
 WIRE_PORT = 7070
 LINK_PORT = 7071
 METRICS_PORT = 9090
+RENDEZVOUS_PORT = 23456  # As in a PyTorchJob, where a container's port with the name below replaces it.
+RENDEZVOUS_PORT_NAME = "pytorchjob-port"
 EVERYWHERE = "[::]"  # All IPv4 and IPv6 addresses.
 TLS_FOLDER = "/var/run/paceline/tls"
 ORDERS_FOLDER = "/var/run/paceline/orders"
@@ -239,7 +241,7 @@ def training_id(uid: str, attempt: int) -> str:
 def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Launch:
     names = [labels.pod_name(subject.name, r, i) for r, i in servers_of(subject.spec)]
     extra = {}
-    if role is Role.WORKER:
+    if role is Role.WORKER and not subject.spec.runs_command:
         if subject.spec.workers.processes > 1:
             extra[PREFIX + "PROCESSES"] = str(subject.spec.workers.processes)
         if subject.spec.workers.has_devices:
@@ -265,8 +267,17 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
         weights=results_policy.SCRATCH if results else None,
         termination_log=TERMINATION_LOG,
         shares_gpu=devices.are_shared(subject.spec.workers),
+        rendezvous=_rendezvous(subject) if subject.spec.runs_command else "",
         extra=extra,
     )
+
+
+def _rendezvous(subject: Subject) -> str:
+    """Return the address at which worker 0's command hosts torch's own rendezvous."""
+    trainer = named(subject.raw["workers"]["template"]["spec"], TRAINER_CONTAINER)
+    ports = {port.get("name"): port.get("containerPort") for port in trainer.get("ports", ())}
+    pod = labels.pod_name(subject.name, Role.WORKER, 0)
+    return f"{pod}.{subject.name}.{subject.namespace}.svc:{ports.get(RENDEZVOUS_PORT_NAME, RENDEZVOUS_PORT)}"
 
 
 def _container(
@@ -280,7 +291,9 @@ def _container(
     } | launch.to_environment()
     if launch.role is Role.SERVER and "cpu" not in _limits(container):
         del environment["OMP_NUM_THREADS"]  # A server then uses all of the CPUs that it may.
-    if launch.role is Role.WORKER:
+    if launch.role is Role.WORKER and subject.spec.runs_command:
+        del environment["OMP_NUM_THREADS"]  # Only the command knows how many processes share the CPUs.
+    elif launch.role is Role.WORKER:
         environment |= command_variables.templates([*command, *container.get("args", ())])
     has_shared_memory = _needs_shared_memory(container, has_host_ipc)
     if takes_orders:

@@ -1,0 +1,45 @@
+"""Warn if no worker has joined within `startTimeoutSeconds` of the last pod's start. Pure.
+
+The processes cannot do this, because each of them starts to count when it joins. It is not a failure, since a script
+may have a long set-up.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from paceline_core.failures import launcher_hints
+from paceline_core.lifecycle.limits import START, Limit, words
+from paceline_core.status import LauncherWarning
+from paceline_operator.decisions.decision import Observed
+from paceline_operator.decisions.training_answer import TrainingProgress
+
+JOINING = "WorkersJoining"
+NOBODY_JOINED = "NobodyJoined"
+
+
+def seconds_left(observed: Observed, progress: TrainingProgress | None, status: Mapping[str, Any]) -> float | None:
+    """Return the seconds until a training with this status gets the warning, or None if it does not wait for that."""
+    deadline = _deadline(observed, progress, status) if status.get("reason") == JOINING else None
+    return None if deadline is None else max(1.0, deadline - observed.now)
+
+
+def warning(observed: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> LauncherWarning | None:
+    """Return the warning if it is due."""
+    deadline = _deadline(observed, progress, before)
+    if deadline is None or observed.now < deadline:
+        return None
+    if observed.spec.runs_command:
+        return LauncherWarning(launcher_hints.NOT_MEASURED, launcher_hints.NO_RANK)
+    limit = words(Limit(observed.spec.run_policy.start_timeout_seconds, START))
+    return LauncherWarning(NOBODY_JOINED, launcher_hints.NOBODY_JOINED.format(limit=limit))
+
+
+def _deadline(observed: Observed, progress: TrainingProgress | None, status: Mapping[str, Any]) -> float | None:
+    # A command trains without its coordinator too. Otherwise, only a report shows that nobody has joined.
+    is_alone = observed.spec.runs_command if progress is None else not progress.has_workers
+    ready = next((c for c in status.get("conditions", ()) if (c["type"], c["status"]) == ("Ready", "True")), None)
+    if not is_alone or observed.state.joined or ready is None or status.get("attempt", 0) != observed.state.attempt:
+        return None
+    since = datetime.fromisoformat(ready["lastTransitionTime"]).timestamp()
+    return since + observed.spec.run_policy.start_timeout_seconds
