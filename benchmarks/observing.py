@@ -1,4 +1,4 @@
-"""Measure the overhead of `paceline observe` and `paceline run` for DDP and FSDP2 scripts, after their first minute.
+"""Measure the overhead of `paceline observe` and both launchers for DDP and FSDP2 scripts, after their first minute.
 
 A shared machine's speed drifts by more than the effect. So the jobs are alive together, and take turns of a few steps.
 Background threads and other processes slow down all jobs alike, so their CPU time is reported separately.
@@ -20,7 +20,7 @@ import psutil
 from benchmarks.runs import environment, launched
 
 WORKERS = 2
-COMMANDS = ("torchrun", "observe", "run")
+COMMANDS = ("torchrun", "observe", "command", "run")
 TURNS = 200  # Per job.
 STEPS = 2  # Per turn.
 WARM_UP = 12  # Turns. Paceline compares the workers' batches and weights during the first steps.
@@ -94,6 +94,8 @@ class Job:
             command = [*torchrun, f"--nproc-per-node={WORKERS}", str(folder / "train.py")]
         if kind == "observe":
             command = [sys.executable, "-m", "paceline.cli", "observe", f"--run-dir={folder}/run", "--", *command]
+        if kind == "command":
+            command = [sys.executable, "-m", "paceline.cli", "run", f"--run-dir={folder}/run", "--", *command]
         self._thread_seconds = 0.0
         self._process = stack.enter_context(subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL))
         self._workers = [listener.accept() for _ in range(WORKERS)]

@@ -46,6 +46,7 @@ def test_every_page_with_commands_has_a_test() -> None:
     here = {"README", "tutorial", "stragglers", "monitoring"}
     examples = {"frameworks", "torch-distributed"}  # The tests of lora.yaml and fsdp.yaml run these.
     examples.add("gpus")  # In tests/trainer/cli/doctor.
+    examples.add("command")  # In tests/trainer/launch/command.
     examples.add("observe")  # In tests/trainer/diagnosis/observe.
     on_cluster = {
         "kubernetes",
