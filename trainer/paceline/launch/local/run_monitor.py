@@ -270,12 +270,11 @@ class RunMonitor:
                 )
 
     def _crash(self) -> dict[str, Any] | None:
-        replicas = self._processes.replicas
+        replicas = [each for each in self._processes.replicas if each.is_worker or not self._runs_command]
         if not any(r.code() for r in replicas):
             return None
         settled = time.monotonic() + self._request.timeouts.settle
-        awaited = [r for r in replicas if r.is_worker or not self._runs_command]
-        while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in awaited):
+        while time.monotonic() < settled and not self._interrupts.count and any(r.code() is None for r in replicas):
             time.sleep(TICK_SECONDS)
         for replica in replicas:
             if replica.code():
