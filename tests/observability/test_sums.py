@@ -36,6 +36,8 @@ url, page = json.loads(endpoints.read_text())["metrics"][f"worker-{{paceline.ran
 while "}} {COUNTED}.0" not in page.partition("# TYPE paceline_worker_steps_total")[2].partition("#")[0]:
     time.sleep(0.05)
     page = urllib.request.urlopen(url).read().decode()
+# A page is no snapshot: the last steps may have been counted after its phases were read.
+page = urllib.request.urlopen(url).read().decode()
 seen = {{"ends": ends, "page": page}}
 pathlib.Path(f"seen-{{paceline.rank()}}.json").write_text(json.dumps(seen))
 """
