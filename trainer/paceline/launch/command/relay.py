@@ -10,11 +10,9 @@ from typing import Any
 
 from paceline.base.terminal import script_warnings, standard_streams
 from paceline.base.terminal.text import printable
-from paceline.base.transport import endpoint
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
-from paceline.base.transport.connections import WORKER
-from paceline.base.transport.frames import FrameKind, Header
-from paceline.base.transport.messages import Hello
+from paceline.base.transport.frames import FrameKind
 from paceline.diagnosis.observe.analysis import EARLY_PERIOD, EARLY_SECONDS, PERIOD
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.rank_metrics import RankMetrics
@@ -31,7 +29,6 @@ from paceline_core.failures.states import Explanation, ProcessEnd
 from paceline_core.lifecycle.launch import Launch
 from paceline_core.reporting import metric_series
 
-ANSWER_SECONDS = 10.0
 BACKLOG = 2000  # The most records that are kept while the coordinator cannot be reached.
 FRESH_SECONDS = 3 * PERIOD  # A rank that has written no stack for this long does not respond.
 SEARCH_SECONDS = 2.0  # Between searches for a process that has imported torch without the hooks.
@@ -155,36 +152,26 @@ class Relay:
             if self._channel is not None and self._channel.is_broken():
                 self._close()
             if self._channel is None:
-                self._channel = self._connect()
+                self._channel = control_link.connect(self._launch, "ranks")
                 self._has_sent_problem = False  # This may be a replacement of the coordinator.
             if self._problem and not self._has_sent_problem:
-                self._channel.send_json(self._header(FrameKind.REPORT), PodReport(problem=self._problem))
+                self._channel.send_json(
+                    control_link.header(self._launch, FrameKind.REPORT), PodReport(problem=self._problem)
+                )
                 self._has_sent_problem = True
             while self._unsent:
-                self._channel.send_json(self._header(FrameKind.REPORT), self._unsent.popleft())
+                self._channel.send_json(control_link.header(self._launch, FrameKind.REPORT), self._unsent.popleft())
             if end is not None:
-                self._channel.send_json(self._header(FrameKind.LEAVE), PodEnd(end))
+                self._channel.send_json(control_link.header(self._launch, FrameKind.LEAVE), PodEnd(end))
                 self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)
                 self._close()
         except (PacelineError, EOFError):
             self._close()
 
-    def _connect(self) -> Channel:
-        launch = self._launch
-        hello = self._header(FrameKind.HELLO)
-        channel = endpoint.connect(
-            launch.servers[0], hello.training, launch.control_server, launch.tls, 0.0, ANSWER_SECONDS
-        )
-        channel.introduce(hello, Hello(WORKER, "ranks"))
-        return channel
-
     def _close(self) -> None:
         if self._channel is not None:
             self._channel.close()
         self._channel = None
-
-    def _header(self, kind: FrameKind) -> Header:
-        return Header(kind, bytes.fromhex(self._launch.training_id), self._launch.ordinal, self._launch.incarnation)
 
 
 def _warn(text: str) -> None:

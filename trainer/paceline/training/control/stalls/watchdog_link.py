@@ -6,11 +6,9 @@ import signal
 import time
 from contextlib import suppress
 
-from paceline.base.transport import endpoint
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
-from paceline.base.transport.connections import WORKER
-from paceline.base.transport.frames import FrameKind, Header, to_json
-from paceline.base.transport.messages import Hello
+from paceline.base.transport.frames import FrameKind, to_json
 from paceline.diagnosis._torch.thread_stacks import Frame
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.stalls import own_stacks
@@ -19,7 +17,6 @@ from paceline.training.control.stalls.messages import IdleAnswer
 from paceline_core.errors import PacelineError, WorkerHung
 from paceline_core.lifecycle.launch import Launch
 
-ANSWER_SECONDS = 10.0
 DUMP_SECONDS = 0.3  # A dump is complete after this long without output.
 READ_BYTES = 1 << 20
 
@@ -76,8 +73,8 @@ class WatchdogLink:
             return
         self._due = time.monotonic() + self._period
         try:
-            self._channel = self._channel or self._connect()
-            self._channel.send(self._header(FrameKind.REPORT), (memoryview(report),))
+            self._channel = self._channel or control_link.connect(self._launch, "idle")
+            self._channel.send(control_link.header(self._launch, FrameKind.REPORT), (memoryview(report),))
             reason = self._channel.message(self._channel.expect(FrameKind.VALUE), IdleAnswer).exit
         except (PacelineError, EOFError):  # The worker's own connections notice a lost server.
             self._close()
@@ -86,19 +83,7 @@ class WatchdogLink:
             failure.write(WorkerHung(reason), self._launch.termination_log)
             os.kill(self._worker, signal.SIGKILL)
 
-    def _connect(self) -> Channel:
-        launch = self._launch
-        hello = self._header(FrameKind.HELLO)
-        channel = endpoint.connect(
-            launch.servers[0], hello.training, launch.control_server, launch.tls, 0.0, ANSWER_SECONDS
-        )
-        channel.introduce(hello, Hello(WORKER, "idle"))
-        return channel
-
     def _close(self) -> None:
         if self._channel is not None:
             self._channel.close()
         self._channel = None
-
-    def _header(self, kind: FrameKind) -> Header:
-        return Header(kind, bytes.fromhex(self._launch.training_id), self._launch.ordinal, self._launch.incarnation)
