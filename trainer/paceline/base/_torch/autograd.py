@@ -70,6 +70,8 @@ def multiplies_in_float32(outputs: Sequence[Any]) -> bool:
     types = {each.dtype for node in nodes for each in getattr(node, "_input_metadata", ())}
     names = {node.name() for node in nodes}
     is_visible = "CompiledFunctionBackward" not in names and not names.isdisjoint(("MmBackward0", "AddmmBackward0"))
+    if is_visible and not types:
+        compat.warn_missing("autograd.graph.Node._input_metadata", "there is no advice on mixed precision")
     return is_visible and torch.float32 in types and types.isdisjoint((torch.float16, torch.bfloat16))
 
 

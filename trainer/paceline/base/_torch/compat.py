@@ -1,7 +1,6 @@
 """Look up torch's private APIs on first use, so that a renamed one breaks only the feature that needs it."""
 
 import logging
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -11,10 +10,9 @@ from typing import Any
 
 import torch
 
+from paceline_core import versions
 from paceline_core.errors import UsageError
 
-# For each library, the oldest and newest releases that are known to have the private names that Paceline needs.
-KNOWN_GOOD = {"torch": ("2.8", "2.16"), "transformers": ("5.3", "5.27"), "lightning": ("2.5.6", "2.6.6")}
 log = logging.getLogger("paceline")
 
 
@@ -33,6 +31,25 @@ def optional(name: str, consequence: str) -> Any:
     if found is None:
         warn_missing(name, consequence)
     return found
+
+
+def recent(name: str, consequence: str) -> Any:
+    """Return an object that older supported releases lack, or None. Warn only if a newer release has dropped it."""
+    return optional(name, consequence) if is_newer_than_tested() else find(name)
+
+
+def attribute(owner: object, path: str, consequence: str, default: Any) -> Any:
+    """Return a dotted attribute of one of torch's objects, or warn about the `consequence` and return `default`."""
+    try:
+        return attrgetter(path)(owner)
+    except AttributeError:
+        warn_missing(f"{type(owner).__name__}.{path}", consequence)
+        return default
+
+
+def is_newer_than_tested() -> bool:
+    """Return True if this torch is newer than the tested releases."""
+    return versions.is_newer_than_tested(torch.__version__)
 
 
 @cache
@@ -70,14 +87,10 @@ def first_missing(owner: object, paths: Iterable[str]) -> str | None:
 
 def unsupported(name: str, feature: str, library: str = "torch", version: str = torch.__version__) -> str:
     """Return the message that a library lacks something, with the cure for a version that is too old or too new."""
-    oldest, newest = KNOWN_GOOD[library]
-    good = f"{oldest} or newer" if _numbers(version) < _numbers(oldest) else newest
-    upgrade = "" if _numbers(version) < _numbers(newest) else "upgrade Paceline, or "
+    oldest, newest = versions.KNOWN_GOOD[library]
+    good = f"{oldest} or newer" if versions.is_too_old(version, library) else newest
+    upgrade = "" if versions.release(version) < versions.release(newest) else "upgrade Paceline, or "
     return f"{library} {version} has no {name}, which {feature} needs; {upgrade}install {library} {good}"
-
-
-def _numbers(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def _missing(name: str) -> str:

@@ -97,7 +97,7 @@ def skip_frames(function: Hook, recursively: bool = True) -> None:
 @cache
 def _hide_from_torchscript() -> None:
     """Make torch.jit.script leave these hooks out. It compiles all that a module has, and offers no way to skip one."""
-    original = compat.find(SCRIPT_MODULE)
+    original = compat.optional(SCRIPT_MODULE, "torch.jit.script may fail on a model that is measured")
     if original is None:
         return
 

@@ -58,11 +58,14 @@ def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:
 
 def _needs_one_graph() -> bool:
     """Return True if the compiler, which calls this while it traces, may not break the graph."""
+    loss = "compiled optimizer steps are not measured"
     try:
-        tracer = compat.find(TRACER)()
-        return bool(tracer.one_graph or getattr(tracer, "error_on_graph_break", False))
-    except (AttributeError, TypeError):
+        tracer = compat.optional(TRACER, loss)()
+    except (AttributeError, TypeError):  # torch.export can trace without this tracer.
         return True
+    if tracer is None:
+        return True
+    return bool(compat.attribute(tracer, "one_graph", loss, True) or getattr(tracer, "error_on_graph_break", False))
 
 
 # This is what torch.compiler.assume_constant_result does, which would import the compiler.

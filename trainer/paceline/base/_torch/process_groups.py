@@ -18,6 +18,7 @@ C10D = "torch.distributed.distributed_c10d"
 GROUP_COUNT = f"{C10D}:_world.group_count"
 REBUILD_APIS = (GROUP_COUNT, f"{C10D}:_world.pg_map", f"{C10D}:ProcessGroup._get_sequence_number_for_group")
 SET_TIMEOUT = "torch.distributed:set_timeout"
+DEFAULT_TIMEOUT = f"{C10D}:_get_default_timeout"  # The start-up hooks replace it.
 NCCL2 = f"{C10D}:ProcessGroupNCCL2"
 LAZY_INIT = "TORCH_GLOO_LAZY_INIT"
 
@@ -25,6 +26,11 @@ LAZY_INIT = "TORCH_GLOO_LAZY_INIT"
 def can_rebuild() -> bool:
     """Return True if this torch lets a ring be rebuilt in place, and warn once if it does not."""
     return all(compat.optional(name, "a lost worker restarts the whole training") is not None for name in REBUILD_APIS)
+
+
+def check_default_timeout() -> None:
+    """Warn once if the start-up hooks could not raise torch's default timeouts above the stall limit."""
+    compat.optional(DEFAULT_TIMEOUT, "a collective may time out before the worker that hangs is named")
 
 
 def group_count() -> int:
@@ -43,7 +49,8 @@ def first_timeout(connect_timeout: timedelta, timeout: timedelta) -> timedelta:
 
     In torch 2.8, gloo's collectives keep the timeout that their group was created with, whatever is set later.
     """
-    return timeout if compat.find(SET_TIMEOUT) is None else connect_timeout
+    setter = compat.recent(SET_TIMEOUT, "a worker that dies while a ring is rebuilt holds up the others for longer")
+    return timeout if setter is None else connect_timeout
 
 
 def set_timeout(timeout: timedelta, group: Any = None) -> None:

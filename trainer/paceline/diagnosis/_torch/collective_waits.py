@@ -17,19 +17,21 @@ from paceline.base._torch import compat
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.module_hooks import skip_frames
 from paceline.base._torch.process_groups import C10D
+from paceline.base._torch.sharding import COLLECTIVE_COUNT
 
-# The owners of blocking functions. FSDP2 and plain collectives use the first. DTensor and other functional collectives
+# The blocking functions. FSDP2 and plain collectives use the first. DTensor and other functional collectives
 # use the operator, also in backward passes and compiled graphs; no graph depends on its `_op`.
-WAITS = {
-    "torch.distributed:Work": ("wait",),
-    "torch:ops._c10d_functional.wait_tensor": ("_op",),
-    "torch:ops._c10d_functional.wait_tensor.default": ("_op",),
-}
-NEWER_WAITS = ("torch:ops._c10d_functional.wait_tensors", "torch:ops._c10d_functional.wait_tensors.default")
+WAITS = (
+    "torch.distributed:Work.wait",
+    "torch:ops._c10d_functional.wait_tensor._op",
+    "torch:ops._c10d_functional.wait_tensor.default._op",
+)
+NEWER_WAITS = ("torch:ops._c10d_functional.wait_tensors._op", "torch:ops._c10d_functional.wait_tensors.default._op")
 SYNC_BUFFERS = "torch.nn.parallel:DistributedDataParallel._sync_buffers"  # It precedes each forward pass.
 COLLECTIVE = re.compile("_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier|end_coalescing)")
 ON_DEVICE = ("nccl", "xccl")
 GROUPS = f"{C10D}:_world"
+UNCOUNTED = "collectives are not counted, and a hang may be explained wrongly"
 
 
 @fail_safe("waits for collectives")
@@ -41,11 +43,11 @@ def observe(begin: Callable[[], bool | None], end: Callable[..., None]) -> None:
     if (method := compat.optional(SYNC_BUFFERS, "waits for DDP's buffers are not measured")) is not None:
         wrapper: Any = torch.nn.parallel.DistributedDataParallel
         wrapper._sync_buffers = _observed(method, lambda _: begin(), lambda: end(False))
-    for owner, names in (WAITS | {owner: ("_op",) for owner in NEWER_WAITS if compat.find(owner)}).items():
-        for name in names:
-            method = compat.optional(f"{owner}.{name}", "waits in FSDP and tensor parallelism are not measured")
-            if method is not None:
-                setattr(compat.find(owner), name, _observed(method, lambda _: begin(), end))
+    for name in (*WAITS, *NEWER_WAITS):
+        look_up = compat.optional if name in WAITS else compat.recent
+        if (method := look_up(name, "waits in FSDP and tensor parallelism are not measured")) is not None:
+            owner, _, attribute = name.rpartition(".")
+            setattr(compat.find(owner), attribute, _observed(method, lambda _: begin(), end))
 
 
 @fail_safe("waits of streams")
@@ -100,9 +102,9 @@ def _observed(
 @fail_safe("the number of collectives")
 def operation_count() -> int | None:
     """Return the number of operations that all process groups have issued, or None if one of them does not say."""
-    world = compat.find(GROUPS)
-    with suppress(AttributeError, RuntimeError):
-        return sum(int(group._get_sequence_number_for_group()) for group in world.pg_map)
+    if all(compat.optional(name, UNCOUNTED) is not None for name in (f"{GROUPS}.pg_map", COLLECTIVE_COUNT)):
+        with suppress(AttributeError, RuntimeError):
+            return sum(int(group._get_sequence_number_for_group()) for group in groups())
     return None
 
 

@@ -28,6 +28,7 @@ ITERATOR_INIT = "torch.utils.data.dataloader:_BaseDataLoaderIter.__init__"
 ITERATOR_RESET = "torch.utils.data.dataloader:_BaseDataLoaderIter._reset"  # Its processes have started by then.
 ITERATOR_NEXT = "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__"
 ITERATOR_SHUTDOWN = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._shutdown_workers"
+PARALLEL_ITERATOR = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
 GRADIENT_MODES = (
     "torch:set_grad_enabled.__init__",  # no_grad calls this.
     "torch:set_grad_enabled.__call__",
@@ -66,7 +67,11 @@ def observe(name: str, begin: Begin | None, nested: bool = False) -> None:
 
 def loader_pids(iterator: Any) -> tuple[int, ...]:
     """Return the process IDs of a DataLoader's iterator, from `ITERATOR_RESET` on."""
-    return tuple(worker.pid for worker in getattr(iterator, "_workers", ()) if hasattr(worker, "pid"))
+    if isinstance(iterator, compat.find(PARALLEL_ITERATOR) or ()):
+        workers = compat.attribute(iterator, "_workers", "a DataLoader's processes are not measured", ())
+    else:
+        workers = getattr(iterator, "_workers", ())
+    return tuple(worker.pid for worker in workers if hasattr(worker, "pid"))
 
 
 def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callable[..., Any]:

@@ -17,12 +17,10 @@ from paceline.diagnosis._torch import collective_waits
 from paceline_core.failures.states import MAX_GROUPS, MAX_RECENT, TEXT_LENGTH, Collective, Traffic
 
 Entry = Mapping[str, Any]
-# Each backend has a recorder of its own. Older versions of torch lack some, or the argument that names one.
-DUMPS = (
-    ("_dump_fr_trace_json", ()),
-    ("_dump_nccl_trace_json", ()),
-    *(("_dump_fr_trace_json", (True, False, backend)) for backend in ("nccl", "nccl2")),
-)
+# Each backend has a recorder of its own.
+DUMP = "torch._C._distributed_c10d:_dump_fr_trace_json"
+NCCL_DUMP = "torch._C._distributed_c10d:_dump_nccl_trace_json"  # Only a build with NCCL has it.
+LOSS = "a hang is explained without the workers' latest collectives"
 EQUAL_SIZES = re.compile("all_?reduce|broadcast|all_?gather|reduce_scatter")
 AROUND = 2  # Collectives of a group that are kept before its first unfinished one, and from that on.
 
@@ -30,7 +28,6 @@ AROUND = 2  # Collectives of a group that are kept before its first unfinished o
 @fail_safe("the latest collectives")
 def read() -> Traffic | None:
     """Return this process's collectives, or None without a process group. A full recorder takes about 0.1 s."""
-    entries = []
     keys = {}
     counts = {}
     on_device = set()
@@ -41,9 +38,7 @@ def read() -> Traffic | None:
             keys[group.group_name] = key
             if collective_waits.is_on_device(group):
                 on_device.add(key)
-    for name, arguments in DUMPS if counts else ():
-        with suppress(TypeError, RuntimeError, ValueError), devices.beside_captures():
-            entries += json.loads(compat.find(f"torch._C._distributed_c10d:{name}")(*arguments)).get("entries", ())
+    entries = _entries(has_device=bool(on_device)) if counts else []
     # The two backends of one group may count separately.
     entries = [each for each in entries if not (_is_gloo(each) and keys.get(each["process_group"][0]) in on_device)]
     if any(not (on_device and _is_gloo(each)) for each in entries):
@@ -70,6 +65,23 @@ def traffic_of(entries: Iterable[Entry], keys: Mapping[str, str], counts: Mappin
         recent += (Collective(key, each["collective_seq_id"], _operation(each)[:TEXT_LENGTH]) for each in kept)
     issued = {**counts, **{key: own[-1]["collective_seq_id"] for key, own in groups.items()}}
     return Traffic(issued, tuple(sorted(unfinished)), tuple(recent[:MAX_RECENT]))
+
+
+def _entries(has_device: bool) -> list[Entry]:
+    """Return the entries of all recorders. Warn of one that cannot be read, unless this torch need not have it."""
+    uses_nccl = has_device and dist.is_nccl_available()
+    entries = _dump(DUMP, (), is_expected=True) + _dump(NCCL_DUMP, (), is_expected=uses_nccl)
+    for backend in ("nccl", "nccl2"):  # Older releases lack the argument that names a backend.
+        entries += _dump(DUMP, (True, False, backend), is_expected=uses_nccl and compat.is_newer_than_tested())
+    return entries
+
+
+def _dump(name: str, arguments: tuple[object, ...], is_expected: bool) -> list[Entry]:
+    with suppress(TypeError, RuntimeError, ValueError), devices.beside_captures():
+        return list(json.loads(compat.find(name)(*arguments)).get("entries", ()))
+    if is_expected:
+        compat.warn_missing(f"usable {name}", LOSS)
+    return []
 
 
 def _is_gloo(entry: Entry) -> bool:

@@ -1,8 +1,10 @@
 """The private functions of torch by which a stack is recognized."""
 
 import sys
+from importlib.util import find_spec
 
 from paceline.base._torch import compat
+from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis._torch.code_sites import Site
 
 LOADER = "torch.utils.data.dataloader"
@@ -29,7 +31,11 @@ def name(site: Site) -> str:
 
 
 def check() -> None:
-    """Warn of each function that this torch lacks. This imports nothing."""
+    """Warn of each function and module that this torch lacks. This does not import the compiler."""
     for each in sorted(ALL):
-        if each.partition(":")[0] in sys.modules:
+        if each not in COMPILES or each.partition(":")[0] in sys.modules:
             compat.optional(each, "findings may misname what a line does")
+    for file in thread_stacks.COLLECTIVES:
+        module = file.removesuffix(".py").replace("/", ".")
+        if module not in sys.modules and find_spec(module) is None:
+            compat.warn_missing(module, "a worker that waits for a collective may be taken for one that hangs")

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from paceline.base._torch import process_groups
 from paceline.base._torch.exit_code import Exits
 from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
@@ -411,6 +412,8 @@ class Training:
         self._has_stepped_alone = False
         self._watch_for_steps.remove()
         process_counts.mark_joined()
+        if self.launch.spec.ring:
+            process_groups.check_default_timeout()
         self._progress.start(native)
         self.machine.set_up(is_distributed=not native)
 
