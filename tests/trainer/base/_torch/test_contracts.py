@@ -15,16 +15,16 @@ from paceline.base._torch import (
     autograd,
     compat,
     introspection,
-    module_hooks,
     optimizer_hooks,
     process_groups,
-    sharding,
     tensors,
 )
-from paceline.diagnosis._torch import collective_waits, entry_points, flight_recorder, thread_stacks
-from paceline.training._torch import ddp, grad_scaler, profiler
+from paceline.diagnosis._torch import collective_waits, flight_recorder, known_frames, thread_stacks
+from paceline.training._torch import ddp, grad_scaler
 from paceline.training._torch.tensor_watcher import TensorWatcher
+from paceline_core import versions
 from paceline_core.errors import UsageError
+from tests.support import private_names
 
 
 @pytest.fixture
@@ -38,40 +38,35 @@ def an_optimizer(kind=torch.optim.SGD):
     return weight, kind([weight], lr=0.5)
 
 
+def test_this_torch_has_the_private_apis():
+    names = private_names.of_package()
+    assert {"torch:_lazy_clone", "torch._C:_is_cow_tensor", flight_recorder.DUMP, *known_frames.ALL} < {*names}
+    may_lack = set() if dist.is_nccl_available() else {flight_recorder.NCCL_DUMP, process_groups.NCCL2}
+    if versions.release(torch.__version__) < versions.release(versions.KNOWN_GOOD["torch"][1]):
+        may_lack |= {process_groups.SET_TIMEOUT, process_groups.NCCL2, *collective_waits.NEWER_WAITS}
+    assert [name for name in names if name not in may_lack and compat.find(name) is None] == []
+
+
 @pytest.mark.parametrize(
-    "name",
+    ("source", "names"),
     [
-        autograd.QUEUE_CALLBACK,
-        autograd.CURRENT_NODE,
-        autograd.WILL_EXECUTE,
-        autograd.GRAPH_TASK,
-        module_hooks.SCRIPT_MODULE,
-        *process_groups.REBUILD_APIS,
-        *module_hooks.SKIP_FRAME_APIS,
-        profiler.IS_ENABLED,
-        profiler.STEP_COUNTS,
-        profiler.ENABLE_RECORDING,
-        collective_waits.GROUPS,
-        sharding.COLLECTIVE_COUNT,
-        autograd.COMPILED,
-        collective_waits.SYNC_BUFFERS,
-        entry_points.BACKWARD,
-        entry_points.ITERATOR_RESET,
-        entry_points.ITERATOR_SHUTDOWN,
-        "torch._C:_is_fwd_grad_enabled",
-        "torch.cuda:Stream.wait_event",
-        "torch.distributed.distributed_c10d:_get_default_timeout",
-        "torch.distributed.pipelining.stage:_PipelineStageBase",
-        *(f"{owner}.{name}" for owner, names in collective_waits.WAITS.items() for name in names),
-        "torch:Tensor._version",
-        "torch:_foreach_copy_",
-        "torch:_foreach_mul_",
-        "torch:_foreach_norm",
-        "torch.distributed.rendezvous:_rendezvous_handlers",
+        ('compat.optional("torch:_a", "torch: a loss")', {"torch:_a"}),
+        ('A = "torch.a"\ndef f(): compat.find(f"{A}:_b")', {"torch.a:_b"}),
+        ('A = [f"torch:_a.b{name}" for name in "12"]', {"torch:_a.b1", "torch:_a.b2"}),
+        (
+            'from paceline.base._torch.process_groups import C10D\ncompat.find(f"{C10D}:_a")',
+            {f"{process_groups.C10D}:_a"},
+        ),
+        (
+            "import torch.distributed as dist\ndef f(): dist.a._b(torch.c, torch.__version__)",
+            {"torch.distributed.a._b"},
+        ),
+        ('getattr(sys.modules["torch.a"], "_b", None), torch._c', {"torch.a:_b", "torch._c"}),
+        ("def f():\n    from torch.a import _b", {"torch.a._b"}),
     ],
 )
-def test_this_torch_has_the_private_api(name):
-    assert compat.find(name) is not None
+def test_names_are_collected_from_the_source(source, names):
+    assert private_names.of_source(source) == names
 
 
 def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):

@@ -16,6 +16,7 @@ from paceline.training._torch import remote_tensors
 from paceline.training.backends.all_reduce import reducer
 from paceline.training.backends.parameter_server.client.table_checks import find_tables
 from paceline_core.errors import UsageError
+from tests.support.private_names import dotted_names
 
 SOURCES = sorted(Path(paceline.__file__).parent.rglob("*.py"))
 PRIVATE = re.compile(r"(torch|transformers|accelerate|lightning|pytorch_lightning|torchmetrics)(\.\w+)*\._(?!_)")
@@ -23,24 +24,11 @@ PRIVATE = re.compile(r"(torch|transformers|accelerate|lightning|pytorch_lightnin
 
 def private_names_at_import(source):
     """Return the libraries' private names that a module imports or evaluates outside the bodies of functions."""
-    imported = {}
-    names = []
-
-    def visit(node):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            for alias in node.names:
-                names.append(f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name)
-                imported[alias.asname or alias.name] = names[-1]
-        elif isinstance(node, ast.Attribute):
-            first, _, rest = ast.unparse(node).partition(".")
-            names.append(f"{imported.get(first, first)}.{rest}")
-        elif isinstance(node, ast.FunctionDef | ast.Lambda):
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.Lambda):
             node.body = []
-        for child in ast.iter_child_nodes(node):
-            visit(child)
-
-    visit(ast.parse(source))
-    return set(filter(PRIVATE.match, names))
+    return set(filter(PRIVATE.match, dotted_names(tree)))
 
 
 @pytest.mark.parametrize(

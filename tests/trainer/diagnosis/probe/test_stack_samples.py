@@ -13,8 +13,7 @@ import msgspec
 import pytest
 import torch
 
-from paceline.base._torch import compat
-from paceline.diagnosis._torch import known_frames, thread_stacks
+from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis._torch.code_sites import StackReader
 from paceline.diagnosis.probe import stack_rules, stack_sampler
 from paceline.diagnosis.probe.loader_samples import LoaderSamples
@@ -212,10 +211,6 @@ def test_evaluation_does_not_excuse_a_python_loop_inside_the_model():
     samples = [Sample(1.5, 1.5, 1, stack, "forward", ran_python=n < 3, has_gradients=n > 0) for n in range(10)]
     totals.add(STEP, Work(2), samples, (), {})
     assert [line.activity for line in totals.take().lines] == ["operator", "python_loop"]
-
-
-def test_torch_has_the_functions_by_which_stacks_are_recognized():
-    assert [name for name in known_frames.ALL if compat.find(name) is None] == []
 
 
 @pytest.mark.parametrize("read", [lambda thread: StackReader(thread).read(), lambda _: thread_stacks.of_all_threads()])
