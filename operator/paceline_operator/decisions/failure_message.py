@@ -3,7 +3,7 @@
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures import launcher_hints
-from paceline_core.failures.explanation import explain
+from paceline_core.failures.explanation import explain, with_untested_torch
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 from paceline_operator.decisions.decision import Observed
@@ -15,6 +15,11 @@ TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
 
 def explained(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     """Return the message for a failure. One that Kubernetes has caused needs no explanation."""
+    version = str(pod.end.details.get("untested_torch", "")) if pod.end else ""
+    return with_untested_torch(_message(observed, pod, cause), version)
+
+
+def _message(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     if pod.end is None or cause.reason not in ("ScriptFailed", "ExitCode", "OutOfMemory"):
         return cause.message
     is_killed = cause.reason == "OutOfMemory"

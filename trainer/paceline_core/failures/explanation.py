@@ -10,6 +10,8 @@ from paceline_core.failures.process import Process
 from paceline_core.failures.states import Explanation, FailureCause, Idle, ProcessEnd
 from paceline_core.reporting.number_ranges import worker_names
 
+UNTESTED = "which is newer than the tested releases"
+VERSION_LENGTH = 50
 LISTED = 3  # Nodes, or groups of workers, in a message.
 SIGNALS = {each.value: each.name for each in signal.Signals}  # Most real-time signals have no name.
 KILLED = (-9, 137, None)  # The exit codes that the kernel's out-of-memory killer may have caused.
@@ -25,8 +27,28 @@ def explain(processes: Sequence[Process], stall: Explanation | None = None) -> E
     failed = [each for each in processes if each.has_failed]
     if own := [each for each in failed if not each.may_be_victim]:
         found = job.crash(own)
-        return replace(found, message=f"{found.message}. Before that, {stall.message}") if stall else found
-    return stall or job.mismatch() or job.hang() or job.early_end() or job.vanished() or job.deadlock() or job.unknown()
+        found = replace(found, message=f"{found.message}. Before that, {stall.message}") if stall else found
+    else:
+        found = (
+            stall
+            or job.mismatch()
+            or job.hang()
+            or job.early_end()
+            or job.vanished()
+            or job.deadlock()
+            or job.unknown()
+        )
+    version = next((each.end.untested_torch for each in failed if each.end and each.end.untested_torch), "")
+    return replace(found, message=with_untested_torch(found.message, version))
+
+
+def with_untested_torch(message: str, version: str) -> str:
+    """Name an untested torch in a failure's message, unless `version` is empty or the message already does.
+
+    It comes first, because callers append an exception's text to a message, and cut off its end.
+    """
+    version = "".join(filter(str.isprintable, version[:VERSION_LENGTH]))
+    return f"with torch {version}, {UNTESTED}, {message}" if version and UNTESTED not in message else message
 
 
 def describe_exit(code: int | None) -> str:

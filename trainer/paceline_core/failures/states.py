@@ -68,6 +68,7 @@ class ProcessEnd:
     lacked: bounds.Text = ""  # The memory that it is known to have run out of: "host" or "device".
     lost_loader: bool = False  # A process of its DataLoader was killed.
     traffic: Traffic | None = None
+    untested_torch: bounds.Text = ""  # Its version of torch, if that is newer than the tested ones.
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,9 @@ from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.verdict import Stall
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core import versions
 from paceline_core.failures import stalls
+from paceline_core.failures.explanation import with_untested_torch
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import ProcessEnd
 from paceline_core.reporting.number_ranges import worker_names
@@ -53,6 +55,7 @@ class JobStatistics:
         self._last_heard: dict[int, float] = {}  # The same for all ranks.
         self._idle_at: dict[int, float] = {}
         self._nodes: dict[int, str | None] = {}
+        self._untested_torch = ""  # A rank that is killed cannot name it in its end.
         self._is_silent = False  # No log grows.
         self.history = StepHistory(job.world_size)
         self.measured = TrainingStatistics(job, self.metrics, self, self.history, log or StepLog(None))
@@ -93,6 +96,8 @@ class JobStatistics:
         self._last_heard[rank] = now
         if record.facts is not None:
             self._nodes[rank] = record.facts.node
+        if record.software is not None and versions.is_newer_than_tested(record.software[2]):
+            self._untested_torch = record.software[2]
         if record.samples is not None:
             self.measured.diagnosis.add_samples(rank, record.samples.samples())
         facts = None if record.facts is None else replace(record.facts, is_observed=True)
@@ -156,7 +161,10 @@ class JobStatistics:
         """Return the outcome and its explanation. `observers` are those of the ranks that have a log."""
         self.find_stall(now, observers, commands)
         stall = self.stall.explanation if self.stall else None
-        return outcome.conclude(self.processes(self.reports(observers, commands)), observers, commands, stall)
+        result, found = outcome.conclude(self.processes(self.reports(observers, commands)), observers, commands, stall)
+        if found is not None:
+            found = replace(found, message=with_untested_torch(found.message, self._untested_torch))
+        return Conclusion(result, found)
 
     def notices(self) -> list[str]:
         """Return sentences about the ranks that the statistics lack."""

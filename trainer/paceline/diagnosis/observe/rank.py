@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from paceline.base._torch import device as devices
 from paceline.base._torch.exit_code import Exits
+from paceline.base.terminal import script_warnings
 from paceline.diagnosis._torch import flight_recorder, thread_stacks
 from paceline.diagnosis.observe import rank_logs
 from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogName, LogWriter, Record
@@ -33,6 +34,7 @@ from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.diagnosis.stalls import own_stacks
 from paceline.diagnosis.stalls.idle_watch import IdleWatch, thread_to_show
+from paceline_core import versions
 from paceline_core.diagnosis import samples
 from paceline_core.failures.states import ProcessEnd
 
@@ -134,7 +136,11 @@ class ObservedRank:
         while True:
             try:
                 place = place or rank_logs.join_others(self._folder, name.observer)
-                writer = writer or LogWriter(self._folder, *place)
+                if writer is None:
+                    writer = LogWriter(self._folder, *place)
+                    # Only now do processes without a group know which of them is the first.
+                    if place[1].rank == 0 and versions.is_newer_than_tested(torch.__version__):
+                        script_warnings.warn("%s", versions.untested_warning(torch.__version__))
                 writer.append(self._take(watch, training_thread, is_last))
                 self._queues_until = time.perf_counter() + BACKLOG_SECONDS
             except OSError as error:

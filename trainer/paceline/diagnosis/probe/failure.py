@@ -4,6 +4,7 @@ The local runner reads it, and Kubernetes uses it as the termination message.
 """
 
 import json
+import sys
 import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
@@ -13,6 +14,7 @@ from typing import Any
 
 from paceline.base import json_text
 from paceline.diagnosis._torch import thread_stacks
+from paceline_core import versions
 from paceline_core.errors import PeerLost
 from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 
@@ -45,6 +47,7 @@ def describe(error: BaseException) -> dict[str, str | bool]:
         "victim": isinstance(_behind(error), PeerLost) or broken_ring(error),
         "line": end.line,
         "lacked": end.lacked,
+        **({"untested_torch": end.untested_torch} if end.untested_torch else {}),
         "message": str(error)[:TEXT_LIMIT],
         "traceback": text[-TEXT_LIMIT:],
     }
@@ -58,8 +61,9 @@ def end_of(error: BaseException) -> ProcessEnd:
     if isinstance(error, SyntaxError) and error.filename and error.lineno:
         frames.append((error.filename, error.lineno, ""))
     line, call = thread_stacks.line_and_call(frames[::-1])
+    untested = _untested_torch()
     if isinstance(error, SystemExit):
-        return ProcessEnd(error.code if isinstance(error.code, int) else 1, line=line)
+        return ProcessEnd(error.code if isinstance(error.code, int) else 1, line=line, untested_torch=untested)
     kind = type(error).__name__
     text = f"{error} {error.__cause__}"
     missed_peer = (kind in STORE_ERRORS and "EADDRINUSE" not in text) or "monitoredBarrier" in text
@@ -68,7 +72,9 @@ def end_of(error: BaseException) -> ProcessEnd:
     lacks_device = kind == "OutOfMemoryError" or "error: out of memory" in text
     lacked = "host" if lacks_host else "device" if lacks_device else ""
     lost_loader = "is killed by signal: Killed" in text
-    return ProcessEnd(1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader)
+    return ProcessEnd(
+        1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader, untested_torch=untested
+    )
 
 
 def broken_ring(error: BaseException) -> bool:
@@ -141,6 +147,17 @@ def read(path: Path) -> dict[str, Any] | None:
     fields = {"kind": str, "message": str, "traceback": str, "victim": bool}
     is_valid = isinstance(record, dict) and all(isinstance(record.get(name), kind) for name, kind in fields.items())
     return record if is_valid else None
+
+
+def _untested_torch() -> str:
+    """Return torch's version if it is newer than the tested ones, or else ""."""
+    version = str(getattr(sys.modules.get("torch"), "__version__", ""))
+    if not version:  # A worker's watchdog reports its hang without importing torch.
+        with suppress(ImportError, OSError):
+            from importlib import metadata  # Imported late, so that `entrypoint` starts quickly.
+
+            version = metadata.version("torch") or ""
+    return version[:TEXT_LENGTH] if versions.is_newer_than_tested(version) else ""
 
 
 def _behind(error: BaseException) -> BaseException:

@@ -8,7 +8,8 @@ from typing import Any
 from paceline.diagnosis._torch import thread_stacks
 from paceline.launch.local.replica import Replica
 from paceline.launch.local.restarts import LOADER_LOST, killed
-from paceline_core.failures.explanation import explain
+from paceline_core import versions
+from paceline_core.failures.explanation import explain, with_untested_torch
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
 from paceline_core.lifecycle import restart_policy
@@ -24,8 +25,12 @@ def root_cause(
     retry_errors: bool = False,
     status: Mapping[str, Any] | None = None,
     runs_command: bool = False,
+    warnings: Sequence[str] = (),
 ) -> dict[str, Any] | None:
-    """Return the earliest failure that no other failure caused, which decides about a restart, with the explanation."""
+    """Return the earliest failure that no other failure caused, which decides about a restart, with the explanation.
+
+    The run's `warnings` name an untested torch even if the failed process has left no record.
+    """
     failed = sorted((r for r in replicas if r.code()), key=lambda r: r.ended or 0.0)
     failures = [(r, r.failure()) for r in failed if not r.stopped_by_runner]
     if not failures:
@@ -40,6 +45,8 @@ def root_cause(
     else:
         processes = [_process(each, known) for each in dict.fromkeys([*failed, *replicas])]
         explanation = explain(processes, known.explanation)
+    untested = next(filter(None, map(versions.untested_in, warnings)), "")
+    explanation = replace(explanation, message=with_untested_torch(explanation.message, untested))
     return {
         "explanation": asdict(explanation),
         "replica": replica.name,
@@ -87,6 +94,7 @@ def _process(replica: Replica, status: Status) -> Process:
         is_victim=bool(kind and failure["victim"]) or kind == "WorkerHung",
         lacked=failure.get("lacked", ""),
         lost_loader=LOADER_LOST.search(message) is not None,
+        untested_torch=failure.get("untested_torch", ""),
     )
     report = f"failed: {kind}: {message}" if kind else f"failed: {message}" if error else message
     memory = worker.memory if worker and not replica.why_killed else None

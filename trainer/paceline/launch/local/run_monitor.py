@@ -281,7 +281,8 @@ class RunMonitor:
                 replica.drain(1)
         status = (self._fetch_status() if self._runs_command else None) or self._last_status()
         self._history.observe(status)
-        failure = root_cause(replicas, self._history.retries_errors, status, self._runs_command)
+        warnings = self._history.warnings.messages()
+        failure = root_cause(replicas, self._history.retries_errors, status, self._runs_command, warnings)
         if failure is None or (status and not status["missing"]):
             return failure
         hint = self._processes.launcher_hint(f"{failure['message']}\n{failure['traceback']}")

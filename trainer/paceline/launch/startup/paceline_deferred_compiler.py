@@ -4,6 +4,8 @@ torch imports torch._dynamo when the first optimizer is created and in torch.man
 to be compiled. This module installs an empty placeholder instead. The real contents are loaded on the first use that
 needs more than such marks: torch.compile, DistributedDataParallel, or the import of a submodule.
 
+The placeholder copies private signatures, so sitecustomize installs it only in the tested releases of torch.
+
 It is a top-level module, so that a script that does not use Paceline does not import the package.
 """
 

@@ -1,8 +1,8 @@
 """Hooks that run in a worker's Python before the script. They import Paceline only when the script needs it.
 
 The garbage collector is paused while torch is imported, and the imported objects are frozen, so they are never scanned
-again, even at exit. A process that only imports torch takes 1.2 s instead of 1.8 s (medians of 3, 2 CPUs). torch's
-compiler is loaded only if the script uses it.
+again, even at exit. A process that only imports torch takes 1.2 s instead of 1.8 s (medians of 3, 2 CPUs). In a
+tested release of torch, the compiler is loaded only if the script uses it. A newer release gets a warning.
 
 In a ring, the hooks let a torch.distributed script run unchanged: torch's env:// rendezvous uses the coordinator's
 authenticated store instead of an open port, and the script's steps are measured. A launcher such as torchrun is
@@ -37,7 +37,11 @@ if TYPE_CHECKING:
 
 TORCH = "torch"
 DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
-PIPELINE = "torch.distributed.pipelining.stage"
+PIPELINE = "torch.distributed.pipelining"
+STAGE = "torch.distributed.pipelining.stage:_PipelineStageBase"
+NO_STAGES = "pipeline stages are not recognized, and a stage with more work may be reported as a straggler"
+ROOT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))  # The folder that holds Paceline's packages.
+WARNED = "PACELINE_WARNED_OF_TORCH"  # A worker's children, such as its loaders, inherit it.
 USE_CPU = "ACCELERATE_USE_CPU"
 # The start of a Python command line that runs a launcher, as a script or as a module. Words end with NUL.
 LAUNCHER = re.compile(
@@ -78,8 +82,7 @@ class _OwnPackages(MetaPathFinder):
         del path
         if name not in ("paceline", "paceline_core"):
             return None
-        root = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
-        return PathFinder.find_spec(name, [root], target)
+        return PathFinder.find_spec(name, [ROOT], target)
 
 
 class _CpuDefault(MetaPathFinder):
@@ -110,13 +113,27 @@ def _without_collecting(run: Run) -> Run:
         gc.disable()
         try:
             run(module)
-            paceline_deferred_compiler.defer()
+            _adapt_to_version(str(getattr(module, "__version__", "")))
             gc.freeze()
         finally:
             if was_enabled:
                 gc.enable()
 
     return exec_module
+
+
+def _adapt_to_version(version: str) -> None:
+    """Defer the compiler of a tested torch, or let the first worker warn of a newer one."""
+    # The file is loaded by its path, because this Python may have another Paceline, or none.
+    spec: Any = importlib.util.spec_from_file_location("versions", os.path.join(ROOT, "paceline_core", "versions.py"))
+    versions = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(versions)
+    is_first = os.environ.get("PACELINE_ORDINAL") == "0"
+    if versions.is_tested(version):
+        paceline_deferred_compiler.defer()
+    elif versions.is_newer_than_tested(version) and is_first and WARNED not in os.environ:
+        os.environ[WARNED] = "1"
+        print(f"paceline warning: {versions.untested_warning(version)}", file=sys.stderr)
 
 
 def _with_our_rendezvous(run: Run) -> Run:
@@ -183,17 +200,24 @@ def _with_watched_sync(run: Run) -> Run:
 def _with_known_stage(run: Run) -> Run:
     def exec_module(module: ModuleType) -> None:
         run(module)
-        if not hasattr(module, "_PipelineStageBase"):
+        try:
+            stage_class = importlib.import_module("pkgutil").resolve_name(STAGE)
+        except (ImportError, AttributeError):
+            missing = f"torch {sys.modules[TORCH].__version__} has no {STAGE.replace(':', '.')}"
+            print(f"paceline: {missing}, so {NO_STAGES}", file=sys.stderr)
             return
-        original_init = module._PipelineStageBase.__init__
+        original_init = stage_class.__init__
 
         @wraps(original_init)
         def init(self: Any, *arguments: Any, **keywords: Any) -> None:
             original_init(self, *arguments, **keywords)
             if (worker := _training() if _joining else _observed_rank()) is not None:
-                worker.machine.set_stage(getattr(self, "group_rank", 0))  # One rank may hold several stages.
+                from paceline.base._torch import compat
 
-        module._PipelineStageBase.__init__ = init
+                # One rank may hold several stages, so their own indexes are not used.
+                worker.machine.set_stage(compat.attribute(self, "group_rank", NO_STAGES, 0))
+
+        stage_class.__init__ = init
 
     return exec_module
 
@@ -343,7 +367,7 @@ def _outlast_stall_limit(c10d: Any) -> None:
     """Raise torch's default timeouts, so that a hanging worker is named before NCCL aborts those that wait for it."""
     original = getattr(c10d, "_get_default_timeout", None)
     if original is None:
-        return
+        return  # The worker warns of this when it joins, so that its loaders' processes do not.
 
     def default_timeout(*arguments: Any, **keywords: Any) -> timedelta:
         from paceline_core.lifecycle.launch import Launch
