@@ -169,7 +169,7 @@ site: $(READY) ## the documentation as a site in build/site
 	@$(BIN)/sphinx-build -q -W --keep-going -b dirhtml docs build/site
 	@echo "open build/site/index.html, or: $(BIN)/python -m http.server -d build/site"
 
-images: ## build both images with buildah, podman or docker (see images/build)
+images: ## build the images with buildah, podman or docker (see images/build)
 	@images/build
 
 tools: ## install what `make test-cluster` needs, to run single tests by hand (needs root and Go)

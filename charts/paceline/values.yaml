@@ -1,7 +1,7 @@
 # All chart values. values.schema.json validates them.
 
 image:
-  # Registry and path of both images, for example registry.example.com/team. The default is what `make images` builds.
+  # Registry and path of Paceline's images, for example registry.example.com/team. The default is what `make images` builds.
   registry: localhost/paceline
   # The operator's image, without a tag. Default: `image.registry` followed by /operator.
   repository: ""
@@ -12,6 +12,15 @@ image:
   pullPolicy: IfNotPresent
 # Pull secrets for the operator and the `helm test` training.
 imagePullSecrets: []
+
+runtime: # docs/own-image.md
+  # The image from which pods copy Paceline if their own lacks it. Default: `image.registry` followed by
+  # /runtime:APPVERSION.
+  image: ""
+  # Default: `image.pullPolicy`.
+  pullPolicy: ""
+  # Its pull secrets, which must exist in each training's namespace. Default: `imagePullSecrets`.
+  imagePullSecrets: null
 
 trainer:
   # Used by `helm test` only: trainings name their own images. Default: `image.registry` followed by

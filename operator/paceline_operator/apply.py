@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from paceline_core.lifecycle import injection
 from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions import bad_nodes, observe, resumption, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, clear
@@ -109,15 +110,27 @@ class Applier:
                 built = placement.added_to(built)
             return built
 
+        of_accounts: dict[str, list[str]] = {}
+
+        async def with_secrets(built: Object) -> Object:
+            """Keep the service account's pull secrets, which the API server adds only to a pod that has none."""
+            own = [secret["name"] for secret in built["spec"].get("imagePullSecrets", ())]
+            if not (observed.state.injection and own and tuple(own) == observed.state.injection.pull_secrets):
+                return built
+            account = built["spec"].get("serviceAccountName", "")
+            if account not in of_accounts:
+                of_accounts[account] = await self._cluster.default_pull_secrets(built)
+            return {**built, "spec": injection.with_pull_secrets(built["spec"], of_accounts[account])}
+
         async def create(replica: tuple[Role, int]) -> None:
             try:
-                await self._create(subject, pod(*replica))
+                await self._create(subject, await with_secrets(pod(*replica)))
             except ObjectRefused as refusal:
                 needs_limits = QUOTA_ON_LIMITS.search(str(refusal))
                 if replica[0] is Role.WORKER or not (needs_limits or LIMIT_RANGE.search(str(refusal))):
                     raise
                 resources = ServerResources.LIMITS if needs_limits else ServerResources.NONE
-                await self._create(subject, pod(*replica, resources))
+                await self._create(subject, await with_secrets(pod(*replica, resources)))
 
         _, refused = await for_each(replicas, create, stops=True)
         if refused is not None:
@@ -172,6 +185,7 @@ def _builders(subject: Subject, observed: Observed) -> Callable[[Role, ServerRes
             needs_dry_runs=resumption.needs_dry_run(observed),
             avoided=bad_nodes.avoided(observed),
             resources=resources,
+            injected=observed.state.injection,
         )
 
     return builder

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from paceline_core.lifecycle.injection import Injection
 from paceline_operator.decisions.decision import DecisionSettings
 from paceline_operator.observability import logs
 
@@ -57,7 +58,15 @@ def read(environment: Mapping[str, str]) -> Settings:
         poll_seconds=number("POLL_SECONDS", default.poll_seconds),
         resync_seconds=number("RESYNC_SECONDS", default.resync_seconds),
         decisions=DecisionSettings(
-            force_delete_seconds=number("FORCE_DELETE_SECONDS", default.decisions.force_delete_seconds)
+            force_delete_seconds=number("FORCE_DELETE_SECONDS", default.decisions.force_delete_seconds),
+            runtime=_runtime(values),
         ),
         metrics_from=metrics_from,
     )
+
+
+def _runtime(values: Mapping[str, str]) -> Injection | None:
+    if not values.get("RUNTIME_IMAGE"):
+        return None
+    secrets = tuple(filter(None, values.get("RUNTIME_PULL_SECRETS", "").split(",")))
+    return Injection(values["RUNTIME_IMAGE"], values.get("RUNTIME_PULL_POLICY") or Injection.pull_policy, secrets)

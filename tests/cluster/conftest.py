@@ -31,6 +31,7 @@ IMAGES_SCRIPT = Path(__file__).with_name("images")
 CHART = ROOT / "charts/paceline"
 HOME = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"))
 IMAGE = "localhost/paceline/trainer:0.4.0"
+STOCK_IMAGE = "localhost/stock:1"  # `images stock` builds it.
 NODE = "10.200.0.2"  # The address of the test cluster's node, in its own network namespace.
 GPU = "nvidia.com/gpu"
 SYSTEM = "paceline-system"
@@ -365,6 +366,13 @@ def training(
         "metadata": {"name": name},
         "spec": spec,
     }
+
+
+def in_image(manifest: dict[str, Any], image: str = STOCK_IMAGE) -> dict[str, Any]:
+    """Give the manifest an image whose own user is root, and a user that this image does not know."""
+    container_of(manifest)["image"] = image
+    manifest["spec"]["workers"]["template"]["spec"]["securityContext"] = {"runAsUser": 1234}
+    return manifest
 
 
 def container_of(manifest: dict[str, Any]) -> dict[str, Any]:

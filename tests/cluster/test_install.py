@@ -55,7 +55,7 @@ def test_operator_image_is_small_and_non_root(cluster: None) -> None:
 @OWN_ONLY
 @pytest.mark.sweep
 def test_documented_dockerfile_builds_a_working_image(trainings: Trainings, tmp_path: Path) -> None:
-    lines = re.search(r"```dockerfile\n(.*?)```", (ROOT / "docs/kubernetes.md").read_text(), re.S)
+    lines = re.search(r"```dockerfile\n(.*?)```", (ROOT / "docs/own-image.md").read_text(), re.S)
     assert lines is not None
     (tmp_path / "Dockerfile").write_text(lines[1])
     (tmp_path / "train.py").write_text(

@@ -24,6 +24,8 @@ from tests.cluster.conftest import (
     Trainings,
     checkpoint_volume,
     container_of,
+    images,
+    in_image,
     inside,
     install,
     kubectl,
@@ -67,13 +69,20 @@ class Watched:
 
 @pytest.fixture(scope="module")
 def watched(cluster: None) -> Iterator[Watched]:
-    """Start a training with a slow worker in each topology, and the documented monitoring."""
+    """Start a training with a slow worker in each topology, and the documented monitoring.
+
+    The one with parameter servers has an image without Paceline.
+    """
     monitoring.load_image()
+    images("stock")
     since = time.time()
     try:
         with temporary_namespace("monitoring") as trainings:
             for name, mode in MODES.items():
-                trainings.apply(training(name, ["python", "-c", script(SLOW_BY_ITSELF)], WORKERS, strategy=mode))
+                manifest = training(name, ["python", "-c", script(SLOW_BY_ITSELF)], WORKERS, strategy=mode)
+                if mode != "AllReduce":
+                    in_image(manifest)["spec"]["injectPaceline"] = "Always"
+                trainings.apply(manifest)
             wait_for(lambda: all(trainings.pods(name) for name in MODES), "pods")
             install(SETTINGS | snippet("values", "metrics.from"))
             wait_for(lambda: all(_steps(trainings, name) > 20 for name in MODES), "all trainings to make steps", 600)

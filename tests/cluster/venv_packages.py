@@ -3,9 +3,9 @@
 The cluster mounts the environment's site-packages into every container. The image holds links to the declared
 dependencies only, so an import that pyproject.toml does not declare still fails in a pod.
 
-    venv_packages.py links FOLDER     create the links in a folder
-    venv_packages.py container-spec   print containerd's base runtime spec, with the mount
-    venv_packages.py mount            print the mount as SOURCE:TARGET:ro
+    venv_packages.py links FOLDER [PACKAGE ...]   create the links in a folder, by default for the trainer image
+    venv_packages.py container-spec               print containerd's base runtime spec, with the mount
+    venv_packages.py mount                        print the mount as SOURCE:TARGET:ro
 """
 
 import json
@@ -39,11 +39,11 @@ def with_dependencies(requirements: Iterable[str]) -> Iterator[metadata.Distribu
                 pending += [(Requirement(text), extra) for text in distribution.requires or ()]
 
 
-def create_links(folder: Path) -> None:
-    """Link the top-level files and folders of the trainer image's dependencies."""
+def create_links(folder: Path, packages: list[str]) -> None:
+    """Link the top-level files and folders of these packages, or of the trainer image's, and of their dependencies."""
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    distributions = with_dependencies([*project["dependencies"], *extras["trainer"], *extras["examples"]])
+    distributions = with_dependencies(packages or [*project["dependencies"], *extras["trainer"], *extras["examples"]])
     records = {distribution.name: distribution for distribution in distributions}.values()
     names = {line.split(",")[0].split("/")[0] for each in records for line in each.read_text("RECORD").splitlines()}
     folder.mkdir()
@@ -62,8 +62,8 @@ def container_spec() -> dict:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["links", folder]:
-            create_links(Path(folder))
+        case ["links", folder, *packages]:
+            create_links(Path(folder), packages)
         case ["container-spec"]:
             print(json.dumps(container_spec()))
         case ["mount"]:

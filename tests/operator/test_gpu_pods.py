@@ -120,6 +120,7 @@ def test_root_image_error_suggests_run_as_user(message: str, is_advised: bool) -
     trouble = Trouble("CreateContainerConfigError", message)
     new_status = status_of(Scene().running().change("worker-0", phase="Pending", trouble=trouble))
     assert message in new_status["message"]
+    assert new_status["phase"] == ("Failed" if is_advised else "Pending")
     assert ("securityContext: {runAsUser: 1000}" in new_status["message"]) == is_advised
 
 

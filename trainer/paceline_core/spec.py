@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, create_model, model_validator
 
 from paceline_core.knobs import Encoding, Knobs
+from paceline_core.lifecycle.injection import InjectPaceline
 from paceline_core.manifest.checkpoint_policy import Checkpoint
 from paceline_core.manifest.gang import Gang
 from paceline_core.manifest.launcher import Launcher, refusal
@@ -376,6 +377,12 @@ class TrainingSpec(Strict):
     observability: Observability = Field(default=Observability(), description="Exported metrics.")
     security: Security = Field(default=Security(), description="Connection security.")
     gang: Gang | None = Field(default=None, description="Schedule all pods together. Default: one by one.")
+    inject_paceline: InjectPaceline = Field(
+        default=InjectPaceline.AUTO,
+        description="Whether an init container copies the operator's version of Paceline into the pods. Auto does so "
+        "once the image has turned out to lack Paceline. Always does so from the start, even if the image has it. "
+        "Never fails the training instead. Default: Auto.",
+    )
     run_policy: RunPolicy = Field(default=RunPolicy(), description="Lifecycle of the training.")
 
     @model_validator(mode="after")
@@ -457,7 +464,7 @@ class TrainingSpec(Strict):
             update={"template": training_part(self.workers.template), "replace_stragglers": None}
         )
         run_policy = self.run_policy.for_processes()
-        unused = {"gang": None, "results": None}
+        unused = {"gang": None, "results": None, "inject_paceline": InjectPaceline.AUTO}
         return self.model_copy(update={**server, "workers": workers, "run_policy": run_policy, **unused})
 
     def _members(self) -> tuple[tuple[str, ParameterServer | AllReduce | None], ...]:

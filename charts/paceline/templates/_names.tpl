@@ -24,6 +24,19 @@
 {{ .Values.trainer.image | default (printf "%s/trainer:%s" (include "paceline.registry" .) .Chart.AppVersion) }}
 {{- end }}
 
+{{- /* The operator's variables for the runtime image. `--reuse-values` from a chart without it leaves it unset. */ -}}
+{{- define "paceline.runtimeEnv" -}}
+{{- $runtime := .Values.runtime | default dict }}
+{{- $image := $runtime.image | default (printf "%s/runtime:%s" (include "paceline.registry" .) .Chart.AppVersion) }}
+{{- $secrets := list }}
+{{- range kindIs "invalid" $runtime.imagePullSecrets | ternary .Values.imagePullSecrets $runtime.imagePullSecrets }}
+{{- $secrets = append $secrets .name }}
+{{- end -}}
+- {name: PACELINE_OPERATOR_RUNTIME_IMAGE, value: {{ $image | quote }}}
+- {name: PACELINE_OPERATOR_RUNTIME_PULL_POLICY, value: {{ $runtime.pullPolicy | default .Values.image.pullPolicy | quote }}}
+- {name: PACELINE_OPERATOR_RUNTIME_PULL_SECRETS, value: {{ join "," $secrets | quote }}}
+{{- end }}
+
 {{- /* The prefix that replaces "docs" at the start of the links in rules and dashboards. */ -}}
 {{- define "paceline.docs" -}}
 {{ .Values.monitoring.docsUrl | default "docs" | trimSuffix "/" }}

@@ -2499,6 +2499,15 @@ spec:
                 x-kubernetes-validations:
                 - rule: '!has(self.queue) || self.scheduler in [''Volcano'', ''KAI'']'
                   message: '`queue` applies only to Volcano and KAI: remove it. For Kueue, label the training with kueue.x-k8s.io/queue-name'
+              injectPaceline:
+                description: 'Whether an init container copies the operator''s version of Paceline into the pods. Auto does
+                  so once the image has turned out to lack Paceline. Always does so from the start, even if the image has
+                  it. Never fails the training instead. Default: Auto.'
+                enum:
+                - Auto
+                - Always
+                - Never
+                type: string
               runPolicy:
                 description: Lifecycle of the training.
                 type: object
@@ -2631,6 +2640,9 @@ spec:
               message: '`observability` cannot be changed: delete and recreate the training'
             - rule: has(self.security) == has(oldSelf.security) && (!has(self.security) || self.security == oldSelf.security)
               message: '`security` cannot be changed: delete and recreate the training'
+            - rule: has(self.injectPaceline) == has(oldSelf.injectPaceline) && (!has(self.injectPaceline) || self.injectPaceline
+                == oldSelf.injectPaceline)
+              message: '`injectPaceline` cannot be changed: delete and recreate the training'
             - rule: has(oldSelf.runPolicy) && has(oldSelf.runPolicy.suspend) && oldSelf.runPolicy.suspend || has(self.gang)
                 == has(oldSelf.gang) && (!has(self.gang) || self.gang == oldSelf.gang)
               message: '`gang` cannot be changed: delete and recreate the training. Or set runPolicy.suspend first'
@@ -2942,6 +2954,30 @@ spec:
               trained:
                 type: boolean
                 description: Whether all workers of an earlier attempt had joined.
+              injection:
+                type: object
+                description: The copy of Paceline in the pods, if they have one. It stays the same when the operator is upgraded.
+                properties:
+                  image:
+                    type: string
+                    description: The runtime image that it comes from.
+                  imagePullPolicy:
+                    type: string
+                    description: That image's pull policy.
+                  imagePullSecrets:
+                    type: array
+                    description: That image's pull secrets.
+                    items:
+                      type: string
+                      description: A Secret's name.
+                  python:
+                    type: string
+                    description: 'The program in the training''s image that runs the copy: python or python3.'
+                required:
+                - image
+                - imagePullPolicy
+                - imagePullSecrets
+                - python
               formed:
                 type: boolean
                 description: Whether all pods of this attempt have been created.

@@ -49,6 +49,7 @@ spec:
             - {name: PACELINE_OPERATOR_POLL_SECONDS, value: {{ .Values.operator.pollSeconds | quote }}}
             - {name: PACELINE_OPERATOR_FORCE_DELETE_SECONDS, value: {{ .Values.operator.forceDeleteSeconds | quote }}}
             - {name: PACELINE_OPERATOR_METRICS_FROM, value: {{ .Values.metrics.from | toJson | quote }}}
+            {{- include "paceline.runtimeEnv" . | nindent 12 }}
             {{- if eq .Values.rbac.scope "Namespace" }}
             - {name: PACELINE_OPERATOR_WATCH, value: {{ .Release.Namespace }}}
             {{- end }}

@@ -5,9 +5,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline_core.failures import launcher_hints
+from paceline_core.lifecycle.injection import ROOT_REFUSED
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.restart_policy import CHECKPOINT_SKIPPED
-from paceline_operator.decisions import completion, join_timeout, resumption, slow_starts
+from paceline_operator.decisions import completion, images, join_timeout, resumption, slow_starts
 from paceline_operator.decisions.decision import COORDINATOR, Decision, Observed, pods_of
 from paceline_operator.decisions.observe import Trouble
 from paceline_operator.decisions.pod_failures import SLOW_START
@@ -27,12 +28,6 @@ ADVICE = {
     "ImagePullBackOff": "check spec.workers.template's image and imagePullSecrets",
     "InvalidImageName": "fix the image name",
 }
-# The kubelet's refusal of an image whose user is root, or is given by name.
-ROOT_REFUSED = "has runAsNonRoot and image"
-ROOT_ADVICE = (
-    "add `securityContext: {runAsUser: 1000}`, or `{runAsUser: 0}` to allow root, to the `spec` of that pod's "
-    "template, and recreate the training"
-)
 
 
 @dataclass(frozen=True)
@@ -89,6 +84,8 @@ def _phase(
     if state.start_retry:
         retry = "The pods that timed out waiting are recreated, which does not count against runPolicy.backoffLimit"
         return CurrentPhase("Pending", SLOW_START, f"{state.start_retry}. {retry}")
+    if images.outdated_pods(observed):
+        return CurrentPhase("Pending", images.INJECTED, images.describe(observed))
     if is_scaled(observed, desired_workers):
         return _scaling(observed, desired_workers)
     known = _stuck(observed, warnings) or _ending(observed)
@@ -200,16 +197,17 @@ def _until_deleted(observed: Observed) -> str:
 
 def _stuck(observed: Observed, warnings: Mapping[str, Trouble]) -> CurrentPhase | None:
     """Describe the pods that cannot start, quoting the scheduler or kubelet. Identical messages are grouped."""
-    troubles: dict[tuple[str, str], list[str]] = {}
+    troubles: dict[tuple[str, str, str | None], list[str]] = {}
     for pod in observed.current:
         trouble = pod.trouble or warnings.get(pod.uid)
         if trouble is not None and pod.phase == "Pending":
-            troubles.setdefault((trouble.reason, trouble.message), []).append(pod.replica)
+            is_root = ROOT_REFUSED in trouble.message
+            fix = images.ROOT_ADVICE if is_root else images.pull_advice(observed, pod) or ADVICE.get(trouble.reason)
+            troubles.setdefault((trouble.reason, trouble.message, fix), []).append(pod.replica)
     if not troubles:
         return None
     messages = []
-    for (reason, message), names in list(troubles.items())[:TROUBLES_SHOWN]:
-        fix = ROOT_ADVICE if ROOT_REFUSED in message else ADVICE.get(reason)
+    for (reason, message, fix), names in list(troubles.items())[:TROUBLES_SHOWN]:
         advice = f" ({fix})" if fix else ""
         shown = ", ".join(names[:TROUBLES_SHOWN]) + (
             f" and {len(names) - TROUBLES_SHOWN} more" if len(names) > TROUBLES_SHOWN else ""

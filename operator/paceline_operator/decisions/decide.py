@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.limits import Limit, words
-from paceline_operator.decisions import bad_nodes, in_place, slow_starts
+from paceline_operator.decisions import bad_nodes, images, in_place, slow_starts
 from paceline_operator.decisions.completion import clean_up, complete, workers_are_done
 from paceline_operator.decisions.decision import (
     REQUEUE_SECONDS,
@@ -36,6 +36,8 @@ def decide(observed: Observed) -> Decision:
         return Decision(state, requeue_after=1.0)
     if state.result is not None:
         return clean_up(observed)
+    if (injecting := images.from_the_start(observed)) is not None:
+        return injecting
     has_ended = _has_ended(observed)
     is_ending = _is_ending(observed)
     if (policy.suspend or observed.hold) and not (has_ended or is_ending):
@@ -75,7 +77,7 @@ def _continue(observed: Observed) -> Decision:
     elif observed.scales:
         return Decision(updated, requeue_after=0)
     else:
-        decision = check_failures(known) or check_straggler(known) or _reconcile_pods(known)
+        decision = images.check(known) or check_failures(known) or check_straggler(known) or _reconcile_pods(known)
     acts_on_update = updated != observed.state and decision.state == updated
     return Decision(updated, requeue_after=0) if acts_on_update else decision
 

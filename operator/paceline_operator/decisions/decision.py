@@ -7,6 +7,7 @@ from functools import cached_property
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
 from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.results_policy import Outcome
 from paceline_core.spec import TrainingSpec
@@ -25,6 +26,7 @@ class DecisionSettings:
     """The operator's settings that decisions depend on."""
 
     force_delete_seconds: float = 60.0  # Force-delete a pod this long after its grace period.
+    runtime: Injection | None = None  # Where pods copy Paceline from.
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,7 @@ class Trouble:
 
     reason: str
     message: str
+    container: str = field(default="", compare=False)  # The container that cannot start, unless it is the main one.
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,7 @@ class Pod:
     failures: int = 0  # Consecutive failures of this replica's earlier pods.
     version: str = field(default="", compare=False)  # The resource version.
     has_sidecars: bool = False
+    injection: str = ""  # See labels.INJECTION.
     order: Order | None = None  # The latest order to its entrypoint. None if it was not built to restart in place.
     waits: bool = False  # Its processes have ended, as `phase` and `end` describe, but its entrypoint still runs.
     halted: bool = False  # They ended because of an order to stop.
@@ -222,6 +224,7 @@ def pod(item: Object) -> Pod:
         version=metadata.get("resourceVersion", ""),
         has_sidecars=len(containers) > 1,
         order=order,
+        injection=metadata.get("annotations", {}).get(labels.INJECTION, ""),
     )
 
 
@@ -362,5 +365,6 @@ def _trouble(scheduled: Object, status: Object) -> Trouble | None:
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         waiting = container.get("state", {}).get("waiting")
         if waiting and waiting.get("reason") not in (*STARTING, None):
-            return Trouble(waiting["reason"], waiting.get("message", ""))
+            name = "" if container["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER) else container["name"]
+            return Trouble(waiting["reason"], waiting.get("message", ""), name)
     return None

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
+from paceline_core.lifecycle.injection import Injection
 from paceline_core.reporting.number_ranges import numbers, ranges
 from paceline_core.spec import MAX_WORKERS
 from paceline_operator.decisions import node_records
@@ -100,6 +101,7 @@ class PersistedState:
     slow_starts: int = 0  # The number of times that pods timed out waiting for one that its node was starting.
     nodes: tuple[NodeRecord, ...] = ()
     slow_pod: SlowPod | None = None
+    injection: Injection | None = None  # Set if the pods get a copy of Paceline.
     result: str | None = None  # Succeeded or Failed
     reason: str = ""  # Reason for the result.
     message: str = ""
@@ -148,6 +150,7 @@ class PersistedState:
             slow_starts=status.get("slowStarts", 0),
             nodes=node_records.from_status(status.get("nodes", ())),
             slow_pod=SlowPod(slow["uid"], seconds(slow["since"]) or 0.0) if slow else None,
+            injection=Injection.from_status(status["injection"]) if "injection" in status else None,
             result=result,
             reason=status.get("reason", "") if result else "",
             message=status.get("message", "") if result else "",
@@ -183,6 +186,7 @@ class PersistedState:
             "startRetry": self.start_retry,
             "slowStarts": self.slow_starts,
             "nodes": [record.to_json() for record in self.nodes],
+            "injection": self.injection and self.injection.to_status(),
             "slowPod": self.slow_pod and {"uid": self.slow_pod.uid, "since": text(self.slow_pod.since)},
         }
         out |= {name: value for name, value in optional.items() if value}

@@ -6,7 +6,7 @@ from paceline_core.spec import MEMBERS
 from paceline_operator.definition.status_schema import Schema
 
 RULES = "x-kubernetes-validations"
-FIXED = ("topology", "gradients", "checkpoint", "results", "observability", "security")
+FIXED = ("topology", "gradients", "checkpoint", "results", "observability", "security", "injectPaceline")
 # With a template's metadata, these decide where and when its pods run, but not what they compute.
 SCHEDULING_FIELDS = (
     "affinity",

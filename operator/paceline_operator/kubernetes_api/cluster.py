@@ -171,6 +171,12 @@ class Cluster:
         """
         return await self._create("/api/v1", "pods", pod, {"fieldValidation": "Strict"}, partial_objects.one)
 
+    async def default_pull_secrets(self, pod: Object) -> list[str]:
+        """Return the pull secrets that a pod would get if it named none, by a dry run. Raises ObjectRefused."""
+        bare = {**pod, "spec": {**pod["spec"], "imagePullSecrets": []}}
+        admitted = await self._create("/api/v1", "pods", bare, {"dryRun": "All"})
+        return [secret["name"] for secret in admitted["spec"].get("imagePullSecrets", ())] if admitted else []
+
     async def patch_pod(self, namespace: str, name: str, version: str, metadata: Object) -> Object:
         """Change a pod's labels and annotations, and return it. Raises Conflict unless it still has this version."""
         path = f"/api/v1/namespaces/{namespace}/pods/{name}"

@@ -44,7 +44,7 @@ METADATA = _only(
     "deletionGracePeriodSeconds",
     "finalizers",
     labels=_only(labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT),
-    annotations=_only(labels.INCARNATION, labels.FAILURES, labels.AVOIDED_NODES, labels.ORDER),
+    annotations=_only(labels.INCARNATION, labels.FAILURES, labels.AVOIDED_NODES, labels.ORDER, labels.INJECTION),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]
 )
 # code, reason and message are fields of a Status.

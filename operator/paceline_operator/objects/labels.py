@@ -1,9 +1,12 @@
 """The single source of object names and labels."""
 
+import hashlib
+import json
 import re
 from collections.abc import Mapping
 from typing import Any
 
+from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import Role
 
 GROUP = "paceline.dev"
@@ -17,6 +20,7 @@ INCARNATION = f"{GROUP}/incarnation"
 FAILURES = f"{GROUP}/failures"  # Consecutive failures of the replica's earlier pods.
 AVOIDED_NODES = f"{GROUP}/avoided-nodes"  # The nodes that the pod was asked to avoid, separated by commas.
 ORDER = f"{GROUP}/order"  # The latest order to the entrypoint of a pod that can restart in place.
+INJECTION = f"{GROUP}/injection"  # A hash of the settings with which the pod got its copy of Paceline.
 SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count when its certificates were issued.
 SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.
@@ -47,6 +51,11 @@ def of_training(training: str) -> dict[str, str]:
 def of_pod(training: str, role: Role, ordinal: int, attempt: int) -> dict[str, str]:
     """Return a pod's labels."""
     return of_training(training) | {ROLE: str(role), ORDINAL: str(ordinal), ATTEMPT: str(attempt)}
+
+
+def of_injection(injection: Injection) -> str:
+    """Return the value of the annotation INJECTION."""
+    return hashlib.sha256(json.dumps(injection.to_status()).encode()).hexdigest()[:16]
 
 
 def training_of(metadata: Mapping[str, Any]) -> str:

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline_core.lifecycle import command_variables, devices
+from paceline_core.lifecycle import command_variables, devices, injection
 from paceline_core.lifecycle import in_place as contract
 from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import NEWEST, PREFIX, Launch, Role
 from paceline_core.manifest import results_policy, validation
 from paceline_core.manifest.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
@@ -39,9 +40,8 @@ TERMINATION_LOG = "/dev/termination-log"
 ROOT = 0  # user ID
 # For a Prometheus that discovers pods by annotation.
 SCRAPE_ANNOTATIONS = {"prometheus.io/scrape": "true", "prometheus.io/port": str(METRICS_PORT)}
-# -P keeps a user's file in the working directory, such as resource.py, from shadowing our imports.
-ENTRYPOINT = ["python", "-P", "-m", "paceline.entrypoint"]
-SERVER = ["python", "-P", "-m", "paceline.server"]
+ENTRYPOINT = "paceline.entrypoint"
+SERVER = "paceline.server"
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
 # The kubelet rewrites these files as soon as the pod changes.
 ORDER_FILES = {contract.ORDER_FILE: f"metadata.annotations['{labels.ORDER}']", contract.ID_FILE: "metadata.uid"}
@@ -91,6 +91,7 @@ class PodBuilder:
     If `resumes` is True, the pods resume from the newest checkpoint, if there is one. `in_place` means that this
     coordinator replaces one that the workers knew. `needs_dry_runs` means that the script needs a batch in the epochs
     that a resume skips. `avoided` names the nodes to keep away from. `resources` says what to fill in for a server.
+    With `injected`, the pods get a copy of Paceline.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class PodBuilder:
         needs_dry_runs: bool = False,
         avoided: Sequence[str] = (),
         resources: ServerResources = ServerResources.REQUESTS,
+        injected: Injection | None = None,
     ) -> None:
         template = pod_templates.of_role(subject.spec, subject.raw, role, resources)
         template = node_preferences.added_to(template, subject.spec, avoided)
@@ -121,8 +123,13 @@ class PodBuilder:
         self._launch = launch
         self._takes_orders = _takes_orders(subject.spec, template["spec"])
         has_host_ipc = bool(template["spec"].get("hostIPC"))
-        self._main = _confined(_container(subject, container, launch, has_host_ipc, self._takes_orders))
-        self._spec = _pod_spec(subject, template["spec"], self._main)
+        python = injected.python if injected else None
+        main = _confined(_container(subject, container, launch, has_host_ipc, self._takes_orders, python))
+        self._spec = _pod_spec(subject, template["spec"], main)
+        self._injected = injected
+        if injected:
+            self._spec = injection.added_to(self._spec, main["name"], injected)
+        self._main = named(self._spec, main["name"])
         own = len(self._main["env"]) - len(container.get("env", ()))  # The template's variables come last and are kept.
         self._env_index = {variable["name"]: index for index, variable in enumerate(self._main["env"][:own])}
 
@@ -136,6 +143,8 @@ class PodBuilder:
             if variable in self._env_index:
                 main["env"][self._env_index[variable]] = {"name": variable, "value": value}
         own = {labels.INCARNATION: str(incarnation)} | ({labels.FAILURES: str(failures)} if failures else {})
+        if self._injected:
+            own[labels.INJECTION] = labels.of_injection(self._injected)
         if self._takes_orders:
             own[labels.ORDER] = Order(action=Action.START, attempt=self._attempt).to_text()
         scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(subject.spec, role) else ({}, {})
@@ -281,10 +290,18 @@ def _rendezvous(subject: Subject) -> str:
 
 
 def _container(
-    subject: Subject, container: Mapping[str, Any], launch: Launch, has_host_ipc: bool, takes_orders: bool
+    subject: Subject,
+    container: Mapping[str, Any],
+    launch: Launch,
+    has_host_ipc: bool,
+    takes_orders: bool,
+    python: str | None,
 ) -> Object:
-    """Return the trainer or server container: the template's, with Paceline's entrypoint and environment added."""
-    command = list(container.get("command", ())) if launch.role is Role.WORKER else SERVER
+    """Return the trainer or server container: the template's, with Paceline's entrypoint and environment added.
+
+    `python` is the program that runs the pod's copy of Paceline, or None if the image has its own.
+    """
+    command = list(container.get("command", ())) if launch.role is Role.WORKER else injection.program(SERVER, python)
     environment = {
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": str(_threads(container, subject.spec)),
@@ -302,7 +319,7 @@ def _container(
     own = {e["name"] for e in container.get("env", ())}
     out = {
         **container,
-        "command": [*ENTRYPOINT, *command],
+        "command": [*injection.program(ENTRYPOINT, python), *command],
         "env": [
             *({"name": k, "value": v} for k, v in environment.items() if k not in own),
             NODE,

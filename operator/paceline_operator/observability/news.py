@@ -4,12 +4,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paceline_core.manifest import results_policy
-from paceline_operator.decisions import checkpoint_condition, gpu_condition, status
+from paceline_operator.decisions import checkpoint_condition, gpu_condition, images, status
 from paceline_operator.decisions.current_phase import STALLED
 
 Object = Mapping[str, Any]
 NORMAL_REASONS = (
     "PodsStarting",
+    images.INJECTED,
     "WorkersJoining",
     "Training",
     "ServersEnding",

@@ -126,6 +126,7 @@ def _submission(options: argparse.Namespace) -> Submission:
         take_over=options.take_over,
         shared_dirs=options.shared_dir or (),
         resume_from=options.resume_from,
+        run_as_user=options.run_as_user,
     )
 
 

@@ -71,7 +71,10 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--exclude-results", action="append", metavar="PATTERN", help=not_kept)
     option("--code-store", metavar="URL", help="location of the code alone, instead of --storage")
     option("--name", help="name of the training (default: the script's, or the manifest's)")
-    option("--image", help=f"the workers' image (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
+    option("--image", help=f"any image with PyTorch (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
+    option(
+        "--run-as-user", type=int, metavar="UID", help="the pods' user, for an image whose own is root; 0 allows root"
+    )
     option("--queue", metavar="NAME", help="Kueue LocalQueue to wait in")
     option("--priority", metavar="NAME", help="Kueue WorkloadPriorityClass")
     switch("--replace", help="first delete a training with the same name")

@@ -9,17 +9,17 @@ from paceline.client import pod_settings
 from paceline.client.pod_settings import trainer_of
 from paceline.launch.submitted_code import CODE, FOLDER, SCRIPT_FOLDER
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import injection
 from paceline_core.manifest import server_pod
 from paceline_core.spec import SERVERS_FIELD
 
 Object = dict[str, Any]
-NAME = "paceline-code"  # Of the init container and of the volume that it fills.
+NAME = injection.CODE_CONTAINER  # Of the init container and of the volume that it fills.
 ARCHIVE_VOLUME = "paceline-archive"
 ARCHIVE_FOLDER = "/var/run/paceline/archive"
-PROGRAM = ["python", "-P", "-m", "paceline.launcher.submitted_code"]
+PROGRAM = injection.program("paceline.launcher.submitted_code")
 # pip and object stores take their settings and credentials from the environment and from mounted files.
 SHARED_WITH_INIT = ("image", "imagePullPolicy", "env", "envFrom", "volumeMounts", "securityContext")
-INIT_RESOURCES = ("cpu", "memory", "ephemeral-storage")  # A ResourceQuota may require them of every container.
 
 
 @dataclass(frozen=True)
@@ -74,10 +74,7 @@ def _add_code(pod: Object, main: Object, trainer: Object, archive: Archive, sett
         if folder and not posixpath.isabs(folder):
             init["env"] = [*init.get("env", ()), {"name": SCRIPT_FOLDER, "value": folder}]
     init["terminationMessagePolicy"] = "FallbackToLogsOnError"
-    resources = main.get("resources") or {}
-    init["resources"] = {
-        kind: server_pod.only(resources[kind], INIT_RESOURCES) for kind in ("requests", "limits") if resources.get(kind)
-    }
+    init["resources"] = injection.init_resources(main)
     if any(volume.get("name") in (NAME, ARCHIVE_VOLUME) for volume in pod.get("volumes") or ()):
         raise SpecError([f"the manifest already has the volume {NAME} of submitted code; submit the original manifest"])
     pod["volumes"] = [*(pod.get("volumes") or ()), *volumes]

@@ -1,4 +1,4 @@
-"""Find out whether the cluster's Paceline accepts a training, without starting it.
+"""Find out whether the cluster's Paceline accepts a training, and which runtime image it has, without starting one.
 
 A dry run reaches only the CRD, which may be newer than the operator, and the `edit` role cannot read the operator's
 version. But every release validates a suspended training, and creates no pods for it.
@@ -12,8 +12,11 @@ from collections.abc import Callable
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle.injection import Injection, InjectPaceline
 from paceline_core.manifest import server_pod
+from paceline_core.manifest.pod_template import TRAINER_CONTAINER
 from paceline_core.manifest.run_policy import RunPolicy
+from paceline_core.spec import API_VERSION, KIND, Topology
 
 ANSWER_SECONDS = 30
 POLL_SECONDS = 0.2
@@ -33,7 +36,7 @@ def check(api: Api, document: Object, needs_answer: bool, warn: Callable[[str], 
     if policy.get("managedBy", own) != own:
         return
     policy.pop("ttlSecondsAfterFinished", None)  # A rejected copy must stay until its status has been read.
-    name = f"paceline-check-{secrets.token_hex(4)}"
+    name = _temporary_name()
     metadata = server_pod.only(document["metadata"], ("labels", "annotations")) | {"name": name}
     try:
         api.create(TRAININGS, document | {"metadata": metadata, "spec": document["spec"] | {"runPolicy": policy}})
@@ -55,6 +58,35 @@ def check(api: Api, document: Object, needs_answer: bool, warn: Callable[[str], 
     if status.get("reason") == "InvalidSpec":
         fix = "correct that, or upgrade the operator if it is older than this client"
         raise SpecError([f"the operator rejects this training ({status.get('message')}); {fix}"])
+
+
+def runtime(api: Api) -> Injection:
+    """Return where the operator's pods copy Paceline from, as a suspended training's status says. Raises SpecError."""
+    name = _temporary_name()
+    container = {"name": TRAINER_CONTAINER, "image": "unused", "command": ["python"]}
+    spec = {
+        "topology": str(Topology.ALL_REDUCE),
+        "injectPaceline": str(InjectPaceline.ALWAYS),
+        "runPolicy": {"suspend": True},
+        "workers": {"template": {"spec": {"containers": [container]}}},
+    }
+    problem = "the image lacks Paceline, and the cluster has no copy for it"
+    try:
+        api.create(TRAININGS, {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
+    except KubectlError as error:
+        raise SpecError([f"{problem}: {too_old(fields) if (fields := unknown_fields(error)) else error}"]) from None
+    try:
+        status = _first_status(api, name)
+    finally:
+        api.delete(TRAININGS, name)
+    if "injection" not in status:
+        answer = status.get("message") or f"check that Paceline's operator runs and watches {api.namespace}"
+        raise SpecError([f"{problem}: {answer}"])
+    return Injection.from_status(status["injection"])
+
+
+def _temporary_name() -> str:
+    return f"paceline-check-{secrets.token_hex(4)}"
 
 
 def unknown_fields(error: SpecError) -> list[str]:

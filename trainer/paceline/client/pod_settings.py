@@ -20,6 +20,7 @@ FORMS = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or pvc://
 CLAIM = r"(?P<claim>[a-z0-9][a-z0-9.-]*)"
 VOLUME_URL = re.compile(rf"{VOLUME_SCHEME}{CLAIM}(?P<path>/.*)?")
 VOLUME_OPTION = re.compile(rf"{CLAIM}:(?P<path>/[^:]+)(?P<read_only>:ro)?")
+MAX_USER_ID = 2**31 - 1
 STORAGE_FOLDER = "/var/run/paceline/storage"  # Where pods mount the claim of --storage.
 
 
@@ -98,6 +99,16 @@ def set_service_account(document: Object, name: str) -> None:
     workers_of(document)["serviceAccountName"] = name
     if (servers := servers_of(document)) is not None:
         servers.setdefault("serviceAccountName", name)
+
+
+def set_user(document: Object, user: int) -> None:
+    """Run the workers and the servers with this user ID, whatever their templates say. Raises SpecError."""
+    if not 0 <= user <= MAX_USER_ID:
+        raise SpecError([f"--run-as-user {user}: is not a user ID; use a number such as 1000, or 0 for root"])
+    for pod in filter(None, (workers_of(document), servers_of(document))):
+        main = [each for each in pod.get("containers", ()) if each["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER)]
+        for owner in (pod, *(each for each in main if "runAsUser" in (each.get("securityContext") or {}))):
+            owner["securityContext"] = (owner.get("securityContext") or {}) | {"runAsUser": user}
 
 
 def add_volume(document: Object, option: str) -> str:

@@ -7,35 +7,44 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 from typing import IO
 
 from paceline.base import storage
 from paceline.base.manifest.scripts import default_image
-from paceline.client import pod_settings, shared_claims
+from paceline.client import operator_check, pod_settings, shared_claims
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
 from paceline.launch import volume_files
 from paceline_core.errors import PacelineError, SpecError
+from paceline_core.lifecycle import injection
 from paceline_core.manifest import server_pod
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
 from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 
 MOUNT = "/mnt/volume"
 CONTAINER = "files"
-PROGRAM = ["python", "-P", "-m", "paceline.launcher.volume_files"]
+PROGRAM = "paceline.launcher.volume_files"
 START_MINUTES = 10  # A node may have to pull the image.
 LIFE_SECONDS = 6 * 3600  # The pod ends by itself if this process is killed.
 END_SECONDS = 60
 POLL_SECONDS = 0.5
 HOPELESS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
+AS_USER = "its image would run as root: pass --run-as-user 1000, or --run-as-user 0 to allow root"
 POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSelector", "securityContext")
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
 # This opens a new volume, which belongs to root, to the group of the image's user. It changes every file on it.
 NEW_VOLUME = {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}
-# These two programs are sent with the command, so that they also work in an image with an older Paceline.
+# These programs are sent with the command, so that they also work in an image with an older Paceline, or none.
+FIND_PACELINE = """
+if python -P -c 'import paceline' 2>/dev/null; then echo paceline
+elif command -v python >/dev/null; then echo python
+elif command -v python3 >/dev/null; then echo python3
+else echo none
+fi
+"""
 READ_FILE = 'if [ -e "$1" ]; then head -c 65536 "$1"; fi'
 CHECK_ACCESS = """
 import os, sys, tempfile
@@ -99,6 +108,7 @@ class Storage:
     url: str
     folder: str  # The location as the commands see it.
     pod: tuple[Api, str, str] | None = None  # With the names of the pod and the container.
+    python: str | None = None  # The program that runs the pod's copy of Paceline, if it has one.
 
     def run(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> bytes:
         """Run a command on a path in the location, and return its output. Raises SpecError."""
@@ -111,7 +121,7 @@ class Storage:
             if self.pod is None:
                 yield from volume_files.run(arguments, source or io.BytesIO())
             else:
-                yield from self._exec([*PROGRAM, *arguments], source)
+                yield from self._exec([*injection.program(PROGRAM, self.python), *arguments], source)
 
     def read(self, name: str) -> bytes:
         """Return the contents of a small file, which are empty if it is missing. Raises SpecError."""
@@ -146,10 +156,20 @@ class Storage:
         If permission is denied, return whether the volume is "empty", "used" or "unknown".
         """
         with self._explained():
-            output = b"".join(self._exec(["python", "-I", "-S", "-c", CHECK_ACCESS, MOUNT, self.folder]))
+            output = b"".join(
+                self._exec([self.python or injection.PYTHON, "-I", "-S", "-c", CHECK_ACCESS, MOUNT, self.folder])
+            )
         if not output:
             raise SpecError([f"{self.url}: the connection to its pod broke; try again"])
         return output.decode(errors="replace").strip()
+
+    def python_for_copy(self) -> str | None:
+        """Return the program that would run a copy of Paceline, or None if the image has its own. Raises SpecError."""
+        with self._explained():
+            found = b"".join(self._exec(["sh", "-c", FIND_PACELINE])).decode(errors="replace").strip()
+        if found == "none":
+            raise SpecError([f"{self.url}: the image has no `python` or `python3` on its PATH; use another image"])
+        return found if found in (injection.PYTHON, injection.FALLBACK_PYTHON) else None
 
     def _exec(self, command: list[str], source: IO[bytes] | None = None) -> Iterator[bytes]:
         assert self.pod is not None, "a volume is reached through a pod"
@@ -190,8 +210,7 @@ def opened(
     place = VolumePath.parse(location.url)
     like = _placed(api, check_claim(api, place.claim), location.like)
     folder = str(MOUNT / place.path)
-    with _running(api, place.claim, like) as pod:
-        store = Storage(location.url, folder, (api, pod, CONTAINER))
+    with _with_paceline(api, Storage(location.url, folder), place.claim, like) as store:
         if not writes or (state := store.prepare()) == "writable":
             yield store
             return
@@ -201,12 +220,11 @@ def opened(
         option = "--set-volume-group, which lets that user's group read and write every file on the volume"
         raise SpecError([f"{denied}, and the volume {files}; choose a writable folder, or pass {option}"])
     deadline = time.monotonic() + END_SECONDS  # The kubelet changes the group only of a volume that is not in use.
-    while api.get("pods", pod) is not None and time.monotonic() < deadline:
+    assert store.pod is not None, "a volume is reached through a pod"
+    while api.get("pods", store.pod[1]) is not None and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
-    with _running(
-        api, place.claim, like | {"securityContext": NEW_VOLUME | (like.get("securityContext") or {})}
-    ) as pod:
-        store = Storage(location.url, folder, (api, pod, CONTAINER))
+    like = like | {"securityContext": NEW_VOLUME | (like.get("securityContext") or {})}
+    with _with_paceline(api, Storage(location.url, folder), place.claim, like) as store:
         if store.prepare() != "writable":
             raise SpecError([f"{denied}; choose another folder, or change its owner"])
         yield store
@@ -232,19 +250,42 @@ def _placed(api: Api, claim: Object, like: Object) -> Object:
 
 
 @contextmanager
-def _running(api: Api, claim: str, like: Object) -> Iterator[str]:
-    name = api.create("pods", _pod(claim, like))["metadata"]["name"]
+def _with_paceline(api: Api, store: Storage, claim: str, like: Object) -> Iterator[Storage]:
+    """Yield the location in a temporary pod. If its image lacks Paceline, replace that pod with one that has a copy."""
+    pod = _pod(claim, like)
+    with _running(api, claim, pod) as first:
+        store = replace(store, pod=(api, first["metadata"]["name"], CONTAINER))
+        if (python := store.python_for_copy()) is None:
+            yield store
+            return
+    # The API server adds the service account's pull secrets only to a pod that has none, such as the first.
+    spec = pod["spec"] | server_pod.only(first["spec"], ("imagePullSecrets",))
+    pod["spec"] = injection.added_to(spec, CONTAINER, operator_check.runtime(api))
+    with _running(api, claim, pod) as second:
+        yield replace(store, pod=(api, second["metadata"]["name"], CONTAINER), python=python)
+
+
+@contextmanager
+def _running(api: Api, claim: str, pod: Object) -> Iterator[Object]:
+    """Yield the pod as it was created, once it runs."""
+    created = api.create("pods", pod)
+    name = created["metadata"]["name"]
     try:
         deadline = time.monotonic() + 60 * START_MINUTES
         while (status := (api.get("pods", name) or {}).get("status", {"phase": "deleted"}))["phase"] != "Running":
-            waiting = [c["state"].get("waiting", {}) for c in status.get("containerStatuses", ())]
+            containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+            waiting = [container["state"].get("waiting", {}) for container in containers]
             reasons = [entry["reason"] for entry in (*waiting, *status.get("conditions", ())) if entry.get("reason")]
             if status["phase"] != "Pending" or set(reasons) & set(HOPELESS) or time.monotonic() > deadline:
                 why = ", ".join(dict.fromkeys(reasons)) or status["phase"]
-                fix = f"check the claim, and the image {like['containers'][0]['image']}"
+                images = [
+                    each["image"] for each in (*pod["spec"]["containers"], *pod["spec"].get("initContainers", ()))
+                ]
+                is_root = any(injection.ROOT_REFUSED in entry.get("message", "") for entry in waiting)
+                fix = AS_USER if is_root else f"check the claim, and the image {' and '.join(images)}"
                 raise SpecError([f"a pod that mounts {claim} did not start ({why}); {fix}"])
             time.sleep(POLL_SECONDS)
-        yield name
+        yield created
     finally:
         with suppress(SpecError):
             api.delete("pods", name, "?gracePeriodSeconds=1")

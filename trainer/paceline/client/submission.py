@@ -120,6 +120,7 @@ class Submission:
         take_over: bool = False,
         shared_dirs: Sequence[str] = (),
         resume_from: str | None = None,
+        run_as_user: int | None = None,
     ) -> Self:
         """Return a copy with these settings.
 
@@ -143,6 +144,7 @@ class Submission:
             take_over: Use the training's folder in the storage even if it belongs to another namespace.
             shared_dirs: Folders of the working directory that all workers mount from the volume of `storage`.
             resume_from: Resume the stored training whose ID starts like this, instead of the newest.
+            run_as_user: The pods' user ID. An image whose user is root needs one; 0 allows root.
         """
         document = deepcopy(self.manifest)
         if name is not None:
@@ -160,6 +162,8 @@ class Submission:
         if service_account is not None:
             pod_settings.set_service_account(document, service_account)
             references.append(("serviceaccounts", service_account))
+        if run_as_user is not None:
+            pod_settings.set_user(document, run_as_user)
         url = self.storage if storage is None else pod_settings.check_storage_url(storage, "--storage")
         if url is not None and url.startswith(VOLUME_SCHEME):
             references.append((CLAIMS, VolumePath.parse(url).claim))

@@ -14,6 +14,7 @@ from paceline.launch import result_files
 from paceline.launch.pod.held_files import WAITING
 from paceline.launch.result_files import Index
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import injection
 from paceline_core.manifest import results_policy
 
 ATTEMPT = "paceline.dev/attempt"  # A pod's label.
@@ -75,6 +76,8 @@ def running(api: Api, training: TrainingInfo) -> list[WaitingPod]:
         containers = pod_logs.started(pod) if pod_logs.is_owned(pod, training.uid) else []
         is_running = pod["status"]["phase"] == "Running" and containers and containers[-1][1]
         if is_running and result_files.POD.fullmatch(replica):
-            store = Storage(name, results_policy.HELD, (api, name, containers[-1][0]))
+            main = containers[-1][0]
+            python = injection.python_of(next(each for each in pod["spec"]["containers"] if each["name"] == main))
+            store = Storage(name, results_policy.HELD, (api, name, main), python)
             found.append(WaitingPod(replica, metadata["uid"], int(metadata["labels"][ATTEMPT]), store))
     return found

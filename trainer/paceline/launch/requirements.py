@@ -1,5 +1,6 @@
 """Install a submitted project's requirements in a pod, into a virtual environment on top of the image's packages."""
 
+import importlib.util
 import os
 import site
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from paceline.base.terminal import script_warnings
 from paceline.launch import private_sources
+from paceline.launch.startup import paceline_runtime
 from paceline_core.errors import UsageError
 
 REQUIREMENTS = "requirements.txt"
@@ -88,7 +90,7 @@ def _install(arguments: list[str], private: set[str], folder: Path, environment:
         (packages(environment) / "image.pth").write_text("".join(lines))
         scratch.mkdir()
     index = ["--extra-index-url", TORCH_INDEX.read_text().strip()] if TORCH_INDEX.is_file() else []
-    pip = [str(environment / "bin/python"), "-P", "-m", "pip", "install", *OPTIONS, *index]
+    pip = [str(environment / "bin/python"), "-P", *_pip(), "install", *OPTIONS, *index]
     if private:  # Another dependency may require one of them.
         frozen = scratch / "private.txt"
         frozen.write_text("\n".join(_frozen(name, environment) for name in private))
@@ -103,9 +105,19 @@ def _install(arguments: list[str], private: set[str], folder: Path, environment:
     return succeeded
 
 
+def _pip() -> list[str]:
+    """Return Python's arguments that run pip: the image's, or else that in the pod's copy of Paceline."""
+    if paceline_runtime.IS_COPY and importlib.util.find_spec("pip") is None:
+        return [os.path.join(paceline_runtime.unpacked("pip"), "pip/__pip-runner__.py")]
+    return ["-m", "pip"]
+
+
 def _run(command: list[str], folder: Path, scratch: Path) -> tuple[bool, bool]:
     """Run pip and show its output. Return whether it succeeded, and whether the versions conflict."""
     variables = {**os.environ, "TMPDIR": str(scratch), "GIT_TERMINAL_PROMPT": "0"}
+    if paceline_runtime.IS_COPY:  # Otherwise pip would look for a requirement `paceline` in its index.
+        paths = [os.path.join(paceline_runtime.ROOT, "metadata"), os.environ.get("PYTHONPATH")]
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     has_conflict = False
     with subprocess.Popen(
         command, cwd=folder, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"

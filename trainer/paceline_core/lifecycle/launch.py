@@ -4,10 +4,12 @@ The local runner and the operator write them; servers and workers read them.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
+
+from pydantic import ValidationError
 
 from paceline_core.errors import LaunchError
 from paceline_core.lifecycle import devices, limits
@@ -20,6 +22,7 @@ SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this o
 RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
 # Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
 NEWEST = "newest"
+TOO_OLD = "the Paceline in the image is too old for"
 LAUNCHER = PREFIX + "LAUNCHER"  # Set for the processes of a command that starts its own ranks.
 
 
@@ -202,7 +205,7 @@ class Launch:
                 ordinal=int(environment[PREFIX + "ORDINAL"]),
                 training=environment[PREFIX + "TRAINING"],
                 training_id=environment[PREFIX + "TRAINING_ID"],
-                spec=TrainingSpec.model_validate(json.loads(environment[PREFIX + "SPEC"])),
+                spec=parse_spec(environment[PREFIX + "SPEC"]),
                 servers=tuple(environment[PREFIX + "SERVERS"].split(",")),
                 incarnation=int(get("INCARNATION", "0")),
                 run_id=environment.get(RUN_ID),
@@ -237,6 +240,24 @@ class Launch:
         return launch
 
 
+def parse_spec(text: str) -> TrainingSpec:
+    """Parse the spec in a process's environment. Raises LaunchError for a field of a later release, or ValueError."""
+    try:
+        return TrainingSpec.model_validate(json.loads(text))
+    except ValidationError as error:
+        unknown = [".".join(map(str, each["loc"])) for each in error.errors() if each["type"] == "extra_forbidden"]
+        if unknown:
+            raise LaunchError(too_old_for(unknown)) from None
+        raise
+
+
+def too_old_for(fields: Sequence[str]) -> str:
+    """Return the message for fields of the spec that the Paceline in an image does not know."""
+    names = ", ".join(f"spec.{name}" for name in fields)
+    cure = "set `spec.injectPaceline: Always` to use the operator's version, rebuild the image, or remove that field"
+    return f"{TOO_OLD} {names}; {cure}"
+
+
 def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:
     """Return the variables that each process of a replica adds to the pod's: its rank, GPU and metrics port.
 
@@ -250,7 +271,7 @@ def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:
     first = int(environment[PREFIX + "ORDINAL"]) * count
     host, _, port = environment[PREFIX + "METRICS"].rpartition(":")
     spec = environment.get(PREFIX + "SPEC")
-    workers = TrainingSpec.model_validate_json(spec).workers if spec and has_gpus else None
+    workers = parse_spec(spec).workers if spec and has_gpus else None
     gpus = devices.of_processes(environment, count)
     environments = []
     for index in range(count):

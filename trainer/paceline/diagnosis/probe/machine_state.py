@@ -8,6 +8,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, cached_property
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -140,8 +141,7 @@ def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
     handle = _nvml_handle(device) if devices.has_streams(device) else None
     if handle is None:
         return None, ()
-    import pynvml
-
+    pynvml = _nvml()
     try:
         clock = pynvml.nvmlDeviceGetClockInfo(handle, pynvml.NVML_CLOCK_SM)
         reasons = pynvml.nvmlDeviceGetCurrentClocksEventReasons(handle)
@@ -152,10 +152,18 @@ def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
 
 
 @cache
+def _nvml() -> Any:
+    """Import the pynvml of the pod's copy of Paceline, or else the script's. Return None if there is neither."""
+    for name in ("paceline_pynvml", "pynvml"):
+        with suppress(ImportError):
+            return import_module(name)
+    return None
+
+
+@cache
 def _nvml_handle(device: torch.device) -> Any:
-    try:
-        import pynvml  # Imported late, because trainings on CPUs do not need it.
-    except ImportError:  # The script's environment need not have it.
+    pynvml = _nvml()
+    if pynvml is None:
         return None
     with suppress(pynvml.NVMLError):
         pynvml.nvmlInit()

@@ -5,12 +5,13 @@ around the command has a `relay`, which exports their metrics and passes their r
 the statistics of `paceline observe`. No rank ever waits for any of these.
 """
 
-import sys
 from collections.abc import Sequence
+
+from paceline.launch.startup.paceline_runtime import own_command
 
 PRIVATE_FOLDER = "PACELINE_PRIVATE_FOLDER"  # Where the wrapper creates its folder, instead of in TMPDIR.
 
 
 def wrapped(command: Sequence[str]) -> list[str]:
     """Return the command line that runs a worker's command under the wrapper."""
-    return [sys.executable, "-P", "-m", "paceline.launch.command.wrapper", *command]
+    return [*own_command("paceline.launch.command.wrapper"), *command]

@@ -16,9 +16,8 @@ from paceline.launch.pod.pod_output import PodOutput
 from paceline.launch.stopped_processes import StoppedProcesses, command_pid
 from paceline_core.errors import ProcessStopped
 from paceline_core.lifecycle import command_variables
-from paceline_core.lifecycle.launch import PREFIX, SUPERVISOR
+from paceline_core.lifecycle.launch import PREFIX, SUPERVISOR, parse_spec
 from paceline_core.lifecycle.timeouts import Timeouts
-from paceline_core.spec import TrainingSpec
 
 TICK_SECONDS = 0.25
 
@@ -99,7 +98,7 @@ class PodProcesses:
         if not self._children:
             return
         text = self._environment.get(PREFIX + "SPEC")
-        spec = None if text is None else TrainingSpec.model_validate_json(text)
+        spec = None if text is None else parse_spec(text)
         _send_signal(self._children, signal.SIGKILL if spec and spec.knobs.learner > 1 else signal.SIGTERM)
         # In a ring, they may be blocked in a collective with the process that failed, and never handle the signal.
         if spec and spec.ring and signal.SIGTERM not in self._received:

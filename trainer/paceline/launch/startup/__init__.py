@@ -4,12 +4,14 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from paceline_core.lifecycle.launch import PREFIX
+from paceline.launch.startup import paceline_runtime
 
+PREFIX = "PACELINE_"  # Not imported, because a pod's copy of Paceline loads this before its dependencies.
 HASH_SEED = "0"
 HOOKS = PREFIX + "HOOKS"  # paceline_hooks.pth puts the folder in this variable first on Python's path.
 # A file that sitecustomize.py creates when torch is imported, and to which it writes why it cannot measure.
 PROBE_FILE = PREFIX + "PROBE_FILE"
+USER_BASE = PREFIX + "USER_BASE"  # The user's own PYTHONUSERBASE, or "".
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
@@ -31,4 +33,12 @@ def for_measuring(variables: Mapping[str, str]) -> dict[str, str]:
 def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of the environment with this folder first on PYTHONPATH."""
     paths = [str(Path(__file__).parent), *filter(None, [variables.get("PYTHONPATH")])]
-    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths), **_user_base(variables)}
+
+
+def _user_base(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for the user site of a pod's copy; see images/runtime/paceline_user_site.py."""
+    if not paceline_runtime.IS_COPY or USER_BASE in variables:
+        return {}
+    own = os.path.join(paceline_runtime.ROOT, "user-base")
+    return {"PYTHONUSERBASE": own, USER_BASE: variables.get("PYTHONUSERBASE", "")}

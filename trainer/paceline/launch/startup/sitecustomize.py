@@ -32,6 +32,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
+import paceline_runtime  # type: ignore[import-not-found]  # It is next to this file.
+
 if TYPE_CHECKING:
     Run = Callable[[ModuleType], None]
 
@@ -387,7 +389,7 @@ def _replace_launcher() -> None:
         name = match[1] or match[2]
         launcher = "accelerate" if name.startswith("accelerate") else name
         arguments = words[match.end() :].split("\0")[:-1]
-        command = [sys.executable, "-P", "-m", "paceline.launch.pasted_launchers", launcher, *arguments]
+        command = [*paceline_runtime.own_command("paceline.launch.pasted_launchers"), launcher, *arguments]
         os.execv(sys.executable, command)
 
 
@@ -397,7 +399,7 @@ def _report_second_launcher() -> None:
     is_first = os.environ.get("LOCAL_RANK") == "0" and "--multiprocessing-fork" not in sys.orig_argv
     if IN_RING and is_first:
         with suppress(OSError):
-            os.posix_spawn(sys.executable, [sys.executable, "-P", "-m", "paceline.launch.second_launcher"], variables)
+            os.posix_spawn(sys.executable, paceline_runtime.own_command("paceline.launch.second_launcher"), variables)
 
 
 def _run_the_hidden_one() -> None:
@@ -412,6 +414,8 @@ _joining: list[str] = []  # It is not empty once the script has called init_proc
 _observed: list[Any] = []  # Under `paceline observe`: the ObservedRank, once torch is imported.
 IN_RING = "MASTER_ADDR" in os.environ
 COORDINATOR = f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+if paceline_runtime.IS_COPY and getattr(sys, "orig_argv", [])[1:2] != [paceline_runtime.START]:
+    paceline_runtime.prepare_script(is_worker=os.environ.get("PACELINE_ROLE") == "worker")
 if os.environ.get("PACELINE_ROLE") == "worker":
     import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
 

@@ -1,0 +1,159 @@
+"""Decide what to do about a training's image: inject Paceline if it lacks it, or fail if it cannot work. Pure.
+
+Nothing tells in advance what an image contains, so its first pods run as if it had Paceline. If they fail for lack of
+it, the injection is recorded, and all pods are recreated within the same attempt. The record keeps a training on one
+runtime image, so that a replacement pod speaks the same protocol as the others after the operator is upgraded.
+"""
+
+import re
+from dataclasses import replace
+
+from paceline_core.lifecycle.injection import (
+    CODE_CONTAINER,
+    FALLBACK_PYTHON,
+    NAME,
+    PYTHON,
+    REFUSAL,
+    ROOT_REFUSED,
+    InjectPaceline,
+)
+from paceline_core.lifecycle.launch import TOO_OLD, too_old_for
+from paceline_operator.decisions import slow_starts
+from paceline_operator.decisions.decision import Decision, Observed, clear, finish
+from paceline_operator.decisions.observe import Pod
+from paceline_operator.objects import labels
+
+INJECTED = "PacelineInjected"
+UNSUPPORTED = "UnsupportedImage"
+SHOWN = 500  # characters of a pod's message
+PULL_PROBLEMS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "RegistryUnavailable")
+# Python's first line if it lacks Paceline, or is too old for -P.
+NO_PACELINE = re.compile(
+    r"\A(?:Unknown option: -P|.*module specification for 'paceline\.(?:entrypoint|launcher\.submitted_code)')"
+)
+# As runc and crun word it.
+NO_PYTHON = re.compile(r'exec: \\?"python3?\\?": executable file not found|executable file `python3?` not found')
+OTHER_ARCHITECTURE = re.compile(r"\A.*exec format error\s*\Z", re.IGNORECASE)
+ROOT_ADVICE = (
+    "add `securityContext: {runAsUser: 1000}`, or `{runAsUser: 0}` to allow root, to the `spec` of that pod's "
+    "template, and recreate the training; `paceline submit` has the option --run-as-user"
+)
+# pydantic's error in Paceline 0.3.0 and earlier, for a field that a newer operator has passed on.
+UNKNOWN_FIELD = re.compile(
+    r"validation errors? for TrainingSpec.*?([\w.]+)\s+Extra inputs are not permitted", re.DOTALL
+)
+
+
+def from_the_start(observed: Observed) -> Decision | None:
+    """Record the injection of a training that always gets one, even while it is suspended. Return None otherwise."""
+    if observed.spec.inject_paceline is not InjectPaceline.ALWAYS or observed.state.injection is not None:
+        return None
+    return _inject(observed, PYTHON)
+
+
+def check(observed: Observed) -> Decision | None:
+    """Return the decision about pods whose image keeps them from starting, or None if there are none."""
+    if outdated := outdated_pods(observed):
+        return clear(observed, outdated)
+    if not slow_starts.can_retry(observed):
+        return None
+    return next(filter(None, (_check_pod(observed, pod) for pod in observed.current if not pod.stopped)), None)
+
+
+def outdated_pods(observed: Observed) -> list[Pod]:
+    """Return the pods that were created before the current injection was recorded."""
+    if observed.state.formed or observed.state.injection is None:
+        return []
+    return [pod for pod in observed.current if pod.injection != labels.of_injection(observed.state.injection)]
+
+
+def describe(observed: Observed) -> str:
+    """Return the message for a training whose pods are being recreated with the copy."""
+    assert observed.state.injection is not None, "only an injection makes pods outdated"
+    why = "the image lacks Paceline, so " if observed.spec.inject_paceline is InjectPaceline.AUTO else ""
+    return (
+        f"{why}the pods are recreated with a copy of Paceline from {observed.state.injection.image}, which does not "
+        "count against runPolicy.backoffLimit"
+    )
+
+
+def pull_advice(observed: Observed, pod: Pod) -> str | None:
+    """Return the advice for a pod that cannot pull the runtime image, or None for any other pod."""
+    if observed.state.injection is None or not _cannot_pull_runtime(pod):
+        return None
+    return (
+        f"Paceline's runtime image {observed.state.injection.image} cannot be pulled: an administrator must push it, "
+        "or correct the chart's runtime.image or runtime.imagePullSecrets, which must exist in this namespace"
+    )
+
+
+def _cannot_pull_runtime(pod: Pod) -> bool:
+    return pod.trouble is not None and pod.trouble.container == NAME and pod.trouble.reason in PULL_PROBLEMS
+
+
+def _check_pod(observed: Observed, pod: Pod) -> Decision | None:
+    injection = observed.state.injection
+    runtime = observed.settings.runtime
+    if injection is not None and runtime is not None and _cannot_pull_runtime(pod):
+        is_corrected = replace(runtime, python=injection.python) != injection
+        return _inject(observed, injection.python) if is_corrected else None
+    if pod.trouble is not None and ROOT_REFUSED in pod.trouble.message:
+        return _fail(observed, pod, f"its image would run as root: {ROOT_ADVICE} ({pod.trouble.message[:SHOWN]})")
+    container, message = _start_problem(pod)
+    if container in ("", CODE_CONTAINER, NAME) and (problem := _unsupported(container, message)):
+        return _fail(observed, pod, problem)
+    if container not in ("", CODE_CONTAINER):
+        return None
+    if NO_PYTHON.search(message):
+        if injection is not None and injection.python == FALLBACK_PYTHON:
+            cure = "use an image with Python, or set PATH in the container's `env`"
+            return _fail(observed, pod, f"its image has no `python` or `python3` on its PATH; {cure}")
+        return _inject_if_allowed(observed, pod, FALLBACK_PYTHON, "its image has no `python` on its PATH")
+    if injection is None and NO_PACELINE.search(message):
+        return _inject_if_allowed(observed, pod, PYTHON, "its image's `python` does not have Paceline")
+    return None
+
+
+def _start_problem(pod: Pod) -> tuple[str, str]:
+    """Return the init container that has failed, or "" for the main one, and the message. Both are empty if none has.
+
+    containerd reports a program that it cannot find as an exit, and CRI-O as a container that is waiting.
+    """
+    if pod.phase == "Failed" and pod.end is not None:
+        return pod.end.container, str(pod.end.details.get("message", pod.end.message))
+    return (pod.trouble.container, pod.trouble.message) if pod.trouble is not None else ("", "")
+
+
+def _unsupported(container: str, message: str) -> str | None:
+    """Return the cause and the cure if a message shows that an image cannot work, or None."""
+    if message.startswith(REFUSAL):
+        return f"Paceline cannot run in its image: {message.removeprefix(REFUSAL).strip()[:SHOWN]}"
+    if OTHER_ARCHITECTURE.search(message) and message.startswith(("exec ", "standard_init_linux.go")):
+        image = "Paceline's runtime image" if container == NAME else "its image"
+        cure = "build it for the node's, or choose other nodes with the nodeSelector kubernetes.io/arch"
+        return f"{image} is for another architecture than its node; {cure}"
+    if unknown := UNKNOWN_FIELD.search(message):
+        return too_old_for([unknown[1][:SHOWN]])
+    if TOO_OLD in message:
+        return message[message.rindex(TOO_OLD) :].partition("\n")[0][:SHOWN]
+    return None
+
+
+def _inject_if_allowed(observed: Observed, pod: Pod, python: str, problem: str) -> Decision:
+    if observed.spec.inject_paceline is InjectPaceline.NEVER:
+        cure = "remove `injectPaceline: Never`, or install paceline[trainer] for that `python`"
+        return _fail(observed, pod, f"{problem}; {cure}")
+    return _inject(observed, python)
+
+
+def _inject(observed: Observed, python: str) -> Decision:
+    runtime = observed.settings.runtime
+    if runtime is None:
+        cure = "set the operator's PACELINE_OPERATOR_RUNTIME_IMAGE, as the chart does"
+        return finish(observed, "Failed", UNSUPPORTED, f"the pods need a copy of Paceline, but there is none; {cure}")
+    state = replace(observed.state, injection=replace(runtime, python=python), formed=False)
+    return Decision(state, requeue_after=0)
+
+
+def _fail(observed: Observed, pod: Pod, problem: str) -> Decision:
+    return finish(observed, "Failed", UNSUPPORTED, f"{pod.replica}: {problem}")

@@ -1,0 +1,120 @@
+"""Inject Paceline into a pod whose image lacks it: the pod's layout, which the operator and the client share. Pure.
+
+An init container with the runtime image copies Paceline and its dependencies into an emptyDir. Paceline's programs are
+then started through the copy's start.py, by the Python of the user's image. A training keeps its runtime image across
+upgrades of the operator, so the names here must not change.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Self
+
+from paceline_core.manifest import server_pod
+
+Object = dict[str, Any]
+NAME = "paceline-runtime"  # Of the init container and of the volume that it fills.
+SOURCE = "/opt/paceline-runtime"  # In the runtime image.
+FOLDER = "/var/run/paceline/runtime"
+START = f"{FOLDER}/start.py"
+CODE_CONTAINER = "paceline-code"  # The init container of `paceline submit`, which runs Paceline in the user's image.
+PYTHON = "python"
+FALLBACK_PYTHON = "python3"
+# -P keeps a user's file in the working directory, such as resource.py, from shadowing our imports.
+BUILT_IN = (PYTHON, "-P", "-m")
+REFUSAL = "paceline: cannot run in this image: "  # The start of the line with which start.py refuses an image.
+ROOT_REFUSED = "has runAsNonRoot and image"  # The kubelet's refusal of an image whose user is root, or is a name.
+INIT_RESOURCES = ("cpu", "memory", "ephemeral-storage")  # A ResourceQuota may require them of every container.
+
+
+class InjectPaceline(StrEnum):
+    """The policy for copying Paceline into a training's pods."""
+
+    AUTO = "Auto"
+    ALWAYS = "Always"
+    NEVER = "Never"
+
+
+@dataclass(frozen=True)
+class Injection:
+    """The runtime image from which pods copy Paceline, and the program in their own image that runs it."""
+
+    image: str
+    pull_policy: str = "IfNotPresent"
+    pull_secrets: tuple[str, ...] = ()
+    python: str = PYTHON
+
+    def to_status(self) -> Object:
+        """Serialize the injection for a training's status."""
+        return {
+            "image": self.image,
+            "imagePullPolicy": self.pull_policy,
+            "imagePullSecrets": list(self.pull_secrets),
+            "python": self.python,
+        }
+
+    @classmethod
+    def from_status(cls, value: Mapping[str, Any]) -> Self:
+        """Read what `to_status` wrote."""
+        return cls(value["image"], value["imagePullPolicy"], tuple(value["imagePullSecrets"]), value["python"])
+
+
+def program(module: str, python: str | None = None) -> list[str]:
+    """Return the command that runs one of Paceline's modules: from the copy with this Python, or else the image's."""
+    return [*BUILT_IN, module] if python is None else [python, START, module]
+
+
+def python_of(container: Mapping[str, Any]) -> str | None:
+    """Return the Python that runs the copy in a container, or None if the container does not run the copy."""
+    command = list(container.get("command") or ())
+    return str(command[0]) if command[1:2] == [START] else None
+
+
+def added_to(pod: Mapping[str, Any], main: str, injection: Injection) -> Object:
+    """Return a pod's spec with the copy. `main` names the container that mounts it."""
+    mount = {"name": NAME, "mountPath": FOLDER}
+
+    def mounting(container: Mapping[str, Any]) -> Object:
+        return {**container, "volumeMounts": [*container.get("volumeMounts", ()), mount]}
+
+    def initializing(container: Object) -> Object:
+        command = container.get("command") or ()
+        if container["name"] != CODE_CONTAINER or tuple(command[: len(BUILT_IN)]) != BUILT_IN:
+            return container
+        module, *arguments = command[len(BUILT_IN) :]
+        return mounting(container) | {"command": [*program(module, injection.python), *arguments]}
+
+    copying = {
+        "name": NAME,
+        "image": injection.image,
+        "imagePullPolicy": injection.pull_policy,
+        "command": ["cp", "-R", f"{SOURCE}/.", FOLDER],
+        "resources": init_resources(next(each for each in pod["containers"] if each["name"] == main)),
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "readOnlyRootFilesystem": True,
+        },
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+    spec = {
+        **pod,
+        "initContainers": [mounting(copying), *map(initializing, pod.get("initContainers", ()))],
+        "containers": [mounting(each) if each["name"] == main else each for each in pod["containers"]],
+        "volumes": [*pod.get("volumes", ()), {"name": NAME, "emptyDir": {}}],
+    }
+    return with_pull_secrets(spec, injection.pull_secrets)
+
+
+def with_pull_secrets(pod: Mapping[str, Any], names: Sequence[str]) -> Object:
+    """Return a pod's spec that also has these pull secrets."""
+    own = list(pod.get("imagePullSecrets", ()))
+    added = [{"name": name} for name in names if {"name": name} not in own]
+    return {**pod, "imagePullSecrets": [*own, *added]} if added else dict(pod)
+
+
+def init_resources(main: Mapping[str, Any]) -> Object:
+    """Return the resources for an init container. The main container's add nothing to the pod's, and keep its QoS."""
+    resources = main.get("resources") or {}
+    kinds = [kind for kind in ("requests", "limits") if resources.get(kind)]
+    return {kind: server_pod.only(resources[kind], INIT_RESOURCES) for kind in kinds}
