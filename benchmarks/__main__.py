@@ -21,6 +21,7 @@ from benchmarks import (
     failures,
     goodput,
     hostile_input,
+    injection,
     large_table,
     local_faults,
     local_steps,
@@ -96,7 +97,7 @@ PARTS = {
     "operator repair": operator_repair,
     "operator recovery": operator_recovery,
 }
-ON_A_CLUSTER = {"restart in place": restart_in_place}  # These run only if they are named.
+ON_A_CLUSTER = {"restart in place": restart_in_place, "injection": injection}  # These run only if they are named.
 
 
 def main() -> None:

@@ -1,6 +1,5 @@
 """Images without Paceline: they get a copy of it and train, or are refused at once."""
 
-import json
 import re
 import subprocess
 import sys
@@ -51,8 +50,13 @@ def derived(tmp_path: Path, name: str, *lines: str) -> str:
 
 
 def under_command(name: str, script: str, arguments: str) -> dict[str, Any]:
-    """Return a training whose command replaces PYTHONPATH, and starts two ranks of this script."""
-    launch = f"PYTHONPATH=. python3 -m torch.distributed.run --standalone --nproc-per-node=2 train.py {arguments}"
+    """Return a training whose command replaces PYTHONPATH, and starts two ranks of this script.
+
+    The tests' trainer image has its packages in /opt/links.
+    """
+    launch = (
+        f"PYTHONPATH=/opt/links python3 -m torch.distributed.run --standalone --nproc-per-node=2 train.py {arguments}"
+    )
     manifest = training(
         name, ["sh", "-ec", f'cd /dev/shm; printf %s "$0" >train.py; {launch}', script], strategy="AllReduce"
     )
@@ -150,14 +154,16 @@ def test_restart_in_place_does_not_copy_again(trainings: Trainings, stock) -> No
     ]
 
 
-OLD_TORCH = "mkdir /opt/old/torch-2.4.1.dist-info -p && printf 'Name: torch\\nVersion: 2.4.1' >$_/METADATA"
+OLD_TORCH = (
+    r"mkdir -p /opt/old/torch-2.dist-info && printf 'Name: torch\nVersion: 2.4.1' >/opt/old/torch-2.dist-info/METADATA"
+)
 # An ELF header whose machine is AArch64.
 FOREIGN = (
     r"cp /bin/true /tmp/arm && printf '\267' | dd of=/tmp/arm bs=1 seek=18 conv=notrunc && mv /tmp/arm /usr/bin/python"
 )
 REFUSED = {
     "no-python": (["RUN rm /usr/bin/python /usr/bin/python3"], "has no `python` or `python3` on its PATH; use an"),
-    "old-torch": ([f"RUN {json.dumps(['bash', '-c', OLD_TORCH])}", "ENV PYTHONPATH=/opt/old"], "has torch 2.4.1, but"),
+    "old-torch": ([f"RUN {OLD_TORCH}", "ENV PYTHONPATH=/opt/old"], "has torch 2.4.1, but"),
     "foreign": ([f"RUN {FOREIGN}"], "its image is for another architecture than its node; build it"),
 }
 
