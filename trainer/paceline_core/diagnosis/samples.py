@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
 from paceline_core.diagnosis.findings import FindingCause, Location
-from paceline_core.diagnosis.measurements import Phase
+from paceline_core.diagnosis.measurements import Phase, Work
 
 MAX_DEPTH = 64  # Frames of a stack.
 MODEL = "torch.Module.__call__"  # The frame at which a stack enters a model.
@@ -18,6 +18,7 @@ MIN_ENTRIES = 12
 ALL_ENTRIES = 100_000
 PEERS = 16  # This many workers stand for any larger group.
 RARE = 0.1  # A line is new if others, or earlier steps, spend less than this share of its time on it.
+ROUNDING_SECONDS = 1e-6
 MAX_STRETCH = 4  # Stacks stand for at most this multiple of their sampled time, so a stray one cannot claim a phase.
 K = TypeVar("K")
 
@@ -149,6 +150,7 @@ class WorkerSamples:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.whole = self._previous = self._current = Samples()
+        self._left_out = Samples()  # The steps that have yet to be taken out of `whole`.
 
     def add(self, samples: Samples) -> None:
         """Add the samples of a report."""
@@ -157,6 +159,25 @@ class WorkerSamples:
             self._previous = self._current
             self._current = Samples()
         self._current = self._current.plus(samples._replace(stacks={}), self._limit)
+        self._subtract()
+
+    def leave_out(self, work: Work) -> None:
+        """Count a step of the whole run as a mean one, whether its samples have arrived yet or not."""
+        self._left_out = self._left_out.plus(Samples(steps=1, phases=work.phases()), self._limit)
+        self._subtract()
+
+    def _subtract(self) -> None:
+        """Take out the left-out steps once the sums are large enough to hold them."""
+        whole = self.whole
+        if not 0 < self._left_out.steps < whole.steps:
+            return
+        rest = summed(whole.phases, {phase: -seconds for phase, seconds in self._left_out.phases.items()})
+        if min(rest.values()) < -ROUNDING_SECONDS:
+            return
+        factor = whole.steps / (whole.steps - self._left_out.steps)
+        phases = {phase: max(0.0, seconds) * factor for phase, seconds in rest.items()}
+        self.whole = whole._replace(seconds=sum(phases.values()), phases=phases)
+        self._left_out = Samples()
 
     def lines(self, is_recent: bool) -> Lines:
         """Return each line's seconds per step."""

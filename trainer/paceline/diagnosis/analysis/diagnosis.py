@@ -53,6 +53,8 @@ class Diagnosis:
             for count, step in enumerate(steps):
                 if step.is_typical:
                     self._analysis.add(step.number, step.work)
+                for rank in step.interrupted:
+                    self._analysis.samples[rank].leave_out(step.work[rank])
                 if count * len(self._facts) % ENTRIES_AT_ONCE < len(self._facts):
                     time.sleep(0)  # A report may hold hundreds of steps, and updates need the GIL.
 

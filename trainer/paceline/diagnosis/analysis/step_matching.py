@@ -39,6 +39,8 @@ class MatchedStep(NamedTuple):
     is_typical: bool  # It includes neither a process's start-up nor a change of the members.
     waits: Mapping[int, float] = {}  # The seconds of each worker's `wait` phase.
     is_skipped: bool = False  # Its gradients were not finite, so it changed no weights.
+    # The workers that were past their warm-up in a step that is not typical. They waited for a lost or a new worker.
+    interrupted: Sequence[int] = ()
 
 
 class LockstepMatching:
@@ -74,12 +76,14 @@ class LockstepMatching:
     def _complete(self, number: int) -> MatchedStep:
         entries = self._open.pop(number)
         work = {worker: entry[0] for worker, entry in entries.items()}
-        arrivals = self._arrivals.pop(number, None)
-        if arrivals is not None and arrivals.keys() == work.keys():
-            work = _with_transit(work, arrivals)
-        is_typical = len(entries) == self._members and not any(entry[2] for entry in entries.values())
+        waits = {worker: entry[1] for worker, entry in entries.items()}
+        warm = [worker for worker, entry in entries.items() if not entry[2]]
+        is_typical = len(warm) == len(entries) == self._members
         self._members = len(entries)
-        return MatchedStep(number, work, is_typical, {worker: entry[1] for worker, entry in entries.items()})
+        arrivals = self._arrivals.pop(number, None)
+        if is_typical and arrivals is not None and arrivals.keys() == work.keys():
+            work = _with_transit(work, arrivals)
+        return MatchedStep(number, work, is_typical, waits, interrupted=() if is_typical else warm)
 
 
 def _with_transit(step: Mapping[int, Work], arrivals: Mapping[int, float]) -> dict[int, Work]:

@@ -126,7 +126,9 @@ class TrainingStatistics:
                 now = max(arrivals.values())
                 before = self._last_round
                 self._last_round = now
-                if before:
+                if before and self._awaits_replacement:
+                    self._waited_for_replacement(now - before)
+                elif before:
                     self._round(by_arrival(arrivals, before, now))
             self._account(time.monotonic())
 
@@ -226,6 +228,9 @@ class TrainingStatistics:
             return stats.steps.wall()
 
     def _steps_arrived(self, worker: int, matched: Sequence[MatchedStep]) -> None:
+        for step in matched:
+            for rank in step.interrupted:
+                self.workers[rank].steps.leave_out(step.number)
         latest = self.workers[worker].steps.latency_mean_and_max()
         for stat, value in zip(("mean", "max"), latest, strict=True):
             self._metrics.set(metrics.WORKER_LATENCY, value, str(worker), stat)
@@ -244,11 +249,11 @@ class TrainingStatistics:
         self._metrics.observe(metrics.DELAY, delay)
         self._metrics.set(metrics.WORKER_DELAY, smoothed, str(worker))
 
+    def _waited_for_replacement(self, seconds: float) -> None:
+        self._awaits_replacement = False
+        self._time.waited_for_replacement(seconds)
+
     def _round(self, round_: Round) -> None:
-        if self._awaits_replacement:
-            self._awaits_replacement = False
-            self._time.waited_for_replacement(round_.seconds)
-            return
         self.lags.add(round_)
         for worker, lag in round_.lags.items():
             self._metrics.add(metrics.LAG, lag, str(worker))
@@ -261,8 +266,11 @@ class TrainingStatistics:
         now = time.monotonic()
         self.version = max(self.version, step.number)
         self._metrics.set(metrics.VERSION, self.version)
-        if len(step.waits) > 1:
-            self._round(by_wait(step.waits, statistics.median(work.wall for work in step.work.values()), now))
+        walls = [work.wall for work in step.work.values()]
+        if self._awaits_replacement and not step.is_typical:  # Reports of the steps before the loss may come first.
+            self._waited_for_replacement(max(walls))  # The replacement's own step does not include its start.
+        elif len(step.waits) > 1:
+            self._round(by_wait(step.waits, statistics.median(walls), now))
         self.skipped_updates += step.is_skipped
         self._skipped_in_version = self.skipped_updates
         for rank in step.waits:

@@ -29,6 +29,7 @@ class RecentSteps:
 
     def __init__(self, limit: int) -> None:
         self._steps: deque[tuple[float, ...]] = deque()  # Wall time, latency, each phase, then each of MORE.
+        self._numbers: deque[int] = deque()  # Of those steps.
         self._limit = limit
         self._sums = [0.0] * (2 + len(PHASES) + len(MORE))
 
@@ -39,6 +40,7 @@ class RecentSteps:
         """Return a copy that later steps do not change."""
         other = RecentSteps(self._limit)
         other._steps = self._steps.copy()
+        other._numbers = self._numbers.copy()
         other._sums = self._sums.copy()
         return other
 
@@ -47,10 +49,20 @@ class RecentSteps:
         step = (row.wall, row.latency, *map(row.phases.get, PHASES, repeat(0.0)))
         step += (row.between, sum(row.paused.values()), row.size, row.samples)
         self._steps.append(step)
+        self._numbers.append(row.step)
         self._sums = list(map(operator.add, self._sums, step))
         if len(self._steps) > self._limit:
-            oldest = self._steps.popleft()
-            self._sums = list(map(operator.sub, self._sums, oldest))
+            self._remove(0)
+
+    def leave_out(self, number: int) -> None:
+        """Forget a step that is not typical, unless it is the only one."""
+        if number in self._numbers and len(self._steps) > 1:
+            self._remove(self._numbers.index(number))
+
+    def _remove(self, index: int) -> None:
+        self._sums = list(map(operator.sub, self._sums, self._steps[index]))
+        del self._steps[index]
+        del self._numbers[index]
 
     def phases(self) -> dict[str, float]:
         """Return the mean duration of each phase, in seconds."""

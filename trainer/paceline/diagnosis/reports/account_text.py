@@ -19,9 +19,14 @@ def lines(account: Account, steps: int, spent: GoodputStatus | None) -> list[str
 
 def headline(account: Account, steps: int, spent: GoodputStatus | None) -> str:
     """Say how many steps there were since the last start, and how much of the run they cover."""
-    text = f"{min(steps, account.steps + WARM_UP_STEPS):,} steps of {duration(account.step_seconds)}"
+    count = min(steps, account.steps + WARM_UP_STEPS)
+    text = f"{count:,} steps of {duration(account.step_seconds)}"
     if spent is not None and spent.seconds > 0:
         outside = {reason: spent.lost.get(reason, 0.0) / spent.seconds for reason in ("startup", "restart", "shutdown")}
+        if outside["restart"]:  # The account begins at the last restart, but the goodput covers all attempts.
+            outside["earlier steps"] = max(
+                0.0, 1 - sum(outside.values()) - count * account.step_seconds / spent.seconds
+            )
         rest = ", ".join(f"{reason} {share:.0%}" for reason, share in outside.items() if share >= SHOWN_SHARE)
         text += f", which cover {max(0.0, 1 - sum(outside.values())):.0%} of the run" + (f" ({rest})" if rest else "")
     if account.device_idle is not None:
