@@ -11,7 +11,7 @@ the script trains by itself.
 """
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -71,6 +71,7 @@ __all__ = [
     "local_rank",
     "mean",
     "no_sync",
+    "numbered",
     "prefetch",
     "rank",
     "replaying",
@@ -248,6 +249,29 @@ def steps(batches: Any, total: int) -> Iterable[tuple[int, Any]]:
     from paceline.training.data.step_loop import StandaloneSteps
 
     return StandaloneSteps(batches, total)
+
+
+def numbered(batches: Any) -> Iterator[tuple[int, Any]]:
+    """Yield `(index, batch)` for one epoch, like `enumerate`, but continue the index in a resumed epoch.
+
+    `enumerate` starts at 0 in a resumed epoch, which shifts whatever the script times with the index, such as gradient
+    accumulation or a learning rate. Within this loop, `len(batches)` is the length of the whole epoch.
+
+    Args:
+        batches: The result of `shard`, or a loader that the Accelerate integration has prepared.
+
+    Raises:
+        UsageError: `batches` is something else, such as a progress bar. Wrap that around the result instead.
+
+    Example:
+        for index, (x, y) in paceline.numbered(batches):
+            loss_fn(model(x), y).backward()
+            if index % 4 == 0 or index == len(batches) - 1:
+                optimizer.step()
+                optimizer.zero_grad()
+    """
+    training = _training()
+    return enumerate(batches) if training is None else training.numbered(batches)
 
 
 def completed_steps() -> int:

@@ -35,6 +35,7 @@ class WorkerSnapshot:
     loader_states: dict[int, list[dict[str, Any]]] | None = None  # Per dataset with a stateful loader; see LoaderState.
     worker_progress: dict[int, list[Progress]] | None = None  # Per dataset and worker; set by `merge`.
     loops: dict[str, Any] | None = None  # See LoopHistory.
+    update_spacings: dict[int, dict[str, int]] | None = None  # Per optimizer group; see Spacing.
     epoch_loop: str | None = None  # The key of the paceline.epochs loop at whose end it was captured.
     stops_loop: bool | None = None  # It was captured where the script left a loop, to train on in another.
     record: dict[str, Any] | None = None  # See RunRecord. Only checkpoints have one.
@@ -110,6 +111,7 @@ STORED_KEYS = {
     "loader_states": "loader_states",
     "worker_progress": "places",
     "loops": "loops",
+    "update_spacings": "update_spacings",
     "epoch_loop": "epoch_loop",
     "stops_loop": "stops_loop",
     "record": "record",

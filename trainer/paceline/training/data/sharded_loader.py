@@ -120,6 +120,14 @@ class ShardedLoader:
         """Return `range(count)` without the completed epochs."""
         return range(self._training.first_epoch(self._source.data_set, count), count)
 
+    def numbered(self) -> Iterator[tuple[int, Any]]:
+        """Start an iteration whose batches come with their indices in the epoch. `len` then covers the whole epoch."""
+        return ((self._newest_index(), batch) for batch in self)
+
+    def _newest_index(self) -> int:
+        self._left_out = 0
+        return max(0, self._source.data_set.epochs.open()[0].given - 1)  # A dry-run batch is not counted.
+
     def __iter__(self) -> Iterator[Any]:
         self._source.data_set.epochs.iter_called()
         iterator = self._iterate(lambda: is_held_by_cycle(reference()))

@@ -107,6 +107,7 @@ def capture(script: ScriptState, host: ResumeHost, data: DataState | None = None
         positions=data.positions,
         loader_states=data.loader_states or None,
         loops=asdict(script.loops) if script.loops.ended or script.loops.left else None,
+        update_spacings=script.spacings.to_stored() or None,
         discarded=loop.data_sets.ended,
         random=data.random,
         random_at_epoch_end=script.random_at_epoch_end,

@@ -131,6 +131,7 @@ class Resume:
         self.script_counts_steps = self._script.framework is not None
         self._script.loaded.compare_with(snapshot.initial_state_digests)
         self._script.continue_loops(snapshot.loops)
+        self._script.continue_spacings(snapshot.update_spacings)
         self._loop.resume(snapshot.max_steps_per_batch)
         positions = snapshot.positions_for(self._loop.data_sets.division.workers)
         leading = snapshot.dataset
@@ -239,6 +240,8 @@ class Resume:
     def batch_requested(self, dataset: int, iteration: Iteration | None) -> None:
         """Handle a request for the next batch. `iteration` is None if the script is starting a new iteration."""
         request = self._loop.batch_requested(dataset, iteration)
+        if request.is_for_training:
+            self._script.spacings.batch_requested(dataset, iteration)
         if request.follows_first_step:
             self._schedule.request()  # A lost server cannot be restored from the initial snapshot.
         if self.snapshot is not None and self._phase is Phase.AWAITING_ITERATION and iteration is None:
@@ -295,6 +298,7 @@ class Resume:
     def step_ended(self, group: int, checkpoint: int = 0, is_last: bool = False) -> None:
         """Handle the end of a step. `checkpoint` is the one that was saved after it, or 0."""
         self._follows_replayed_step = False
+        self._script.spacings.step_ended(group)
         pending = PendingSnapshot(self._host, checkpoint, group, is_last) if checkpoint else None
         self.due.step_ended(pending, is_unmarked=self._loop.step_ended(group))
 

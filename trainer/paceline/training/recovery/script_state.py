@@ -22,6 +22,7 @@ from paceline.training.recovery.loaded_states import LoadedStates
 from paceline.training.recovery.loop_history import LoopHistory
 from paceline.training.recovery.plain_state import GeneratorState
 from paceline.training.recovery.run_record import RunFacts
+from paceline.training.recovery.update_spacing import UpdateSpacings
 from paceline_core.errors import UsageError
 from paceline_core.spec import TrainingSpec
 
@@ -58,6 +59,7 @@ class ScriptState:
         self._on_irreplaceable = on_irreplaceable
         self.run = RunFacts(loop.data_sets, spec)
         self.loops = LoopHistory()
+        self.spacings = UpdateSpacings()
         self._left_loops: dict[str, int] = {}  # Until the next step. A script's last loop continues after a resume.
         self._trained: list[object] = []  # The distributed models and optimizers.
         self.loop = loop
@@ -98,6 +100,10 @@ class ScriptState:
     def continue_loops(self, saved: Mapping[str, Any] | None) -> None:
         """Take over a snapshot's history of loops."""
         self.loops = LoopHistory(**(saved or {}))
+
+    def continue_spacings(self, saved: Mapping[int, Mapping[str, int]] | None) -> None:
+        """Take over a snapshot's distances between updates."""
+        self.spacings = UpdateSpacings(saved)
 
     def loop_ended(self) -> None:
         """Add a declared loop to the history."""

@@ -80,8 +80,7 @@ RAN_OUT = (
     "`for step, batch in paceline.steps(batches, total)`, which continues at the right step and batch"
 )
 NOT_SHARDED = (
-    "paceline.steps() takes the result of paceline.shard(), not a {kind}; put any wrapper, such as tqdm, around "
-    "paceline.steps() instead"
+    "{call} takes the result of paceline.shard(), not a {kind}; put any wrapper, such as tqdm, around {call} instead"
 )
 ALREADY_SHARDED = (
     "paceline.shard(lengths=...) was given a loader that is already sharded; pass lengths together with the original "
@@ -310,9 +309,15 @@ class Training:
     def steps(self, batches: Any, total: int) -> StepLoop:
         """Return a loop of `total` steps over a sharded loader, without those that a resumed run has made."""
         if not isinstance(batches, ShardedLoader):
-            raise UsageError(NOT_SHARDED.format(kind=type(batches).__qualname__))
+            raise UsageError(NOT_SHARDED.format(call="paceline.steps()", kind=type(batches).__qualname__))
         self._check_distributed("paceline.steps()")
         return self.loops.steps(batches, total)
+
+    def numbered(self, batches: Any) -> Iterator[tuple[int, Any]]:
+        """Return an iteration over a sharded loader, with each batch's index in its epoch."""
+        if not isinstance(batches, ShardedLoader):
+            raise UsageError(NOT_SHARDED.format(call="paceline.numbered()", kind=type(batches).__qualname__))
+        return batches.numbered()
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Include objects in snapshots."""

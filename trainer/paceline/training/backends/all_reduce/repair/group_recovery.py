@@ -165,7 +165,8 @@ class GroupRecovery:
         if passes != received["passes"]:
             raise PeerLost(
                 f"after update {self.group.number} the others had reduced gradients {received['passes']} times, but "
-                f"this script {passes} times; it skipped different steps, as a GradScaler may"
+                f"this script {passes} times; it skipped different steps, as a GradScaler may, or a loop that "
+                "times its updates with enumerate() instead of paceline.numbered()"
             )
         if received["buffers changed"] and not self._taken:
             raise PeerLost("each worker's buffers were changed after the last step, and this worker replayed no step")
