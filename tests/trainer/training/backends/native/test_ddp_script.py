@@ -54,9 +54,12 @@ def test_ddp_script_refuses_gradient_encoding(run: Run) -> None:
 @pytest.mark.sweep
 def test_only_rank_0_writes_final_weights(run: Run, tmp_path: Path) -> None:
     """Several writers would race for the same temporary file."""
-    outcome = run(edited(DDP, {"CHANGE": "pass"}) + SEEN, strategy="AllReduce")
+    second = "if step == 0: head = DistributedDataParallel(torch.nn.Linear(2, 3))"
+    outcome = run(edited(DDP, {"CHANGE": second}) + "del head\n" + SEEN, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     assert [path.name for path in tmp_path.glob("saved-by-*")] == ["saved-by-0"]
+    shapes = {path.name: load_file(path)["weight"].shape for path in outcome.folder.glob("*.safetensors")}
+    assert shapes == {"weights.safetensors": (2, 4), "weights-1.safetensors": (3, 2)}
 
 
 @pytest.mark.slow

@@ -207,7 +207,7 @@ class AllReduceBackend(TrainingBackend):
         """Finish a checkpoint in progress, write the weights on the lowest rank, and disconnect."""
         self._checkpoints.leave()
         if self._recovery.is_first:
-            self._member.save(self._models)
+            self._member.save(dict(enumerate(self._models)))
         if self._member.ends_uncompared() and not any(group.since_step.has_changed() for group in self._groups):
             self._report_checksums()
         self._member.leave(self._recovery.close)

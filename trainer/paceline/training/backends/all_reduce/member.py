@@ -4,7 +4,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -145,11 +145,11 @@ class RingMember:
             lambda: Checksums(step, group, dict(zip(names, sums.wait().tolist(), strict=True)))
         )
 
-    def save(self, models: Sequence[torch.nn.Module]) -> None:
-        """Write the final weights."""
+    def save(self, models: Mapping[int, torch.nn.Module]) -> None:
+        """Write the final weights of these models. The keys number their files."""
         if not (self.launch.output or self.launch.weights):
             return
-        for index, model in enumerate(models):
+        for index, model in models.items():
             tensors = readable_tensors(uncompiled(model).state_dict())
             if folder := weights.final_folder(self.launch, sum(tensor.nbytes for tensor in tensors.values())):
                 retry_on_full_disk(partial(weights.save, tensors, folder / weight_files.file(index)), lambda: False)

@@ -20,7 +20,8 @@ from paceline.training._torch.gloo_sockets import connections_since, sockets
 from paceline.training.backends.all_reduce.member import RingMember, meet
 from paceline.training.backends.base import Backend, WorkerContext
 from paceline.training.backends.native.final_models import DIFFERENT_MODELS, FinalModels
-from paceline.training.backends.native.replicated_model import ReplicatedModel
+from paceline.training.backends.native.further_models import FurtherModels
+from paceline.training.backends.native.replicated_model import ReplicatedModel, spans_all_workers
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 from paceline.training.model.description import gradient_bytes, model_alone
 from paceline.training.model.signature import Signature
@@ -78,6 +79,7 @@ class NativeBackend(Backend):
         self._other_sockets = sockets()
         self._member: RingMember | None = None
         self._replicated: ReplicatedModel | None = None
+        self._further = FurtherModels()
         self._model = TrainedModel()
         self._gradient_bytes = 0
         self._optimizers = WeakSet[torch.optim.Optimizer]()
@@ -100,8 +102,11 @@ class NativeBackend(Backend):
         return connections_since(self._other_sockets).keys()
 
     def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
-        """Measure a DDP model's steps and waits."""
+        """Measure a DDP model's steps and waits, and keep it for the final weights."""
         self._hooks.observe_ddp(wrapper)
+        first = self._replicated
+        if first is not None and wrapper.module is not first.module and spans_all_workers(wrapper):
+            self._further.add(wrapper.module)
 
     def report(self, values: dict[str, Any]) -> None:
         """Send reported values to the coordinator."""
@@ -128,13 +133,13 @@ class NativeBackend(Backend):
             self._member.control.abort()
 
     def leave(self) -> None:
-        """Write a DDP model's weights, and disconnect. Raises UsageError if this worker trained alone."""
+        """Write the DDP models' weights, and disconnect. Raises UsageError if this worker trained alone."""
         if self._member is None:
             self._hooks.start(TrainedModel())
         member = self._joined
         waits = self._hooks.waits
         if self._replicated is not None and member.number:
-            self._replicated.training_ended(member)
+            self._replicated.training_ended(member, self._further)
         elif self.launch.world_size > 1 and member.number > 1 and waits and not waits.has_communicated:
             raise UsageError(TRAINED_ALONE.format(name=self.launch.name, steps=member.number))
         if self.launch.world_size > 1 and (part := self._final.first_difference(self._store)):
@@ -179,6 +184,7 @@ class NativeBackend(Backend):
             self._final.add_optimizer(optimizer)
         if self._replicated is not None:
             self._replicated.step_begins(optimizer)
+            self._further.step_begins(optimizer)
             if counts:  # The norm of sharded gradients would need a collective.
                 self._joined.steps.sample_norm(self._model.parameters)
 

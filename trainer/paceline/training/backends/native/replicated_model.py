@@ -12,6 +12,7 @@ from paceline.diagnosis.probe.script_hooks import reduced_parameters
 from paceline.training._torch.ddp import allows_uneven_inputs
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.backends.all_reduce.member import RingMember
+from paceline.training.backends.native.further_models import FurtherModels
 
 PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
 
@@ -21,7 +22,7 @@ class ReplicatedModel:
 
     def __init__(self, wrapper: DistributedDataParallel) -> None:
         self.module = wrapper.module
-        self.is_whole = dist.get_world_size(wrapper.process_group) == dist.get_world_size()
+        self.is_whole = spans_all_workers(wrapper)
         self._wrapper = wrapper
         self._named = reduced_parameters(wrapper)
         self.parameters = list(self._named.values())
@@ -50,9 +51,14 @@ class ReplicatedModel:
             if member.weights_due():
                 member.report_checksums(0, list(self._named), self.parameters)
 
-    def training_ended(self, member: RingMember) -> None:
-        """Write the weights on worker 0, and report the last checksums."""
+    def training_ended(self, member: RingMember, further: FurtherModels) -> None:
+        """Write the weights of this model and of the `further` ones on worker 0, and report the last checksums."""
         if self.is_whole and member.launch.ordinal == 0:
-            member.save([self.module])
+            member.save({0: self.module} | further.remaining())
         if self._should_agree and member.ends_uncompared() and not self._since_step.has_changed():
             member.report_checksums(0, list(self._named), self.parameters)
+
+
+def spans_all_workers(wrapper: DistributedDataParallel) -> bool:
+    """Return True if every worker has a replica of the wrapped model."""
+    return dist.get_world_size(wrapper.process_group) == dist.get_world_size()
