@@ -1,4 +1,4 @@
-"""A local run divides the machine's GPUs as pods would have them."""
+"""A local run divides the machine's GPUs and CPUs as pods would have them."""
 
 from contextlib import closing
 from pathlib import Path
@@ -37,3 +37,12 @@ def test_torchrun_gets_all_gpus_of_its_pod(environment_of, monkeypatch):
 def test_command_gets_its_share_of_the_gpus(environment_of):
     own = environment_of(command_manifest(["torchrun"], workers=2), 1)
     assert (own["CUDA_VISIBLE_DEVICES"], own["PET_NPROC_PER_NODE"], own["WORLD_SIZE"]) == ("6,7", "2", "2")
+
+
+@pytest.mark.parametrize(("own", "expected"), [("5", "5"), ("", "2"), (None, "2")])
+def test_threads_are_the_users_or_a_share_of_the_cpu_quota(environment_of, monkeypatch, own, expected):
+    monkeypatch.setattr("paceline.base.cgroups.cpu_limit", lambda _: 6.5)  # For two workers and the coordinator.
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    if own is not None:
+        monkeypatch.setenv("OMP_NUM_THREADS", own)
+    assert environment_of(manifest(["python"], "AllReduce", workers=2), 0)["OMP_NUM_THREADS"] == expected

@@ -170,6 +170,7 @@ def test_stopping_a_run_gives_workers_time_to_save() -> None:
 def test_thread_count_follows_cpu_affinity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)))
     monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("paceline.base.cgroups.values", lambda *_: [])  # This machine may have a quota.
     threads: Any = RunProcesses._threads
     assert threads.fget(SimpleNamespace(_members=["ps-0", "worker-0"])) == 4
 

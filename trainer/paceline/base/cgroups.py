@@ -11,11 +11,13 @@ from pathlib import Path
 ROOT = Path("/")
 SIZE = re.compile(r"^(?:(\w+):?[ \t]+)?(\d+)( kB)?$", re.MULTILINE)
 NO_LIMIT = 1 << 60  # Version 1 writes a larger number.
-# By controller: the files with the limit and the usage, and the prefix of the statistics that include subgroups.
+# By controller: the files with the limits and the usage, and the prefix of the statistics that include subgroups.
+# Above memory.high, the kernel throttles the processes until they have given memory back.
 MEMORY_FILES = {
-    "": ("memory.max", "memory.current", ""),
-    "memory": ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    "": (("memory.max", "memory.high"), "memory.current", ""),
+    "memory": (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_"),
 }
+RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")  # The last holds the inodes of files that were read.
 
 
 class MemoryLimits:
@@ -25,19 +27,23 @@ class MemoryLimits:
         self._root = root
 
     def room(self) -> int | None:
-        """Return the bytes until the nearest limit, if any is known. The page cache counts as free."""
+        """Return the bytes until the nearest limit, if any is known. What the kernel can reclaim counts as free."""
         rooms = [sizes(self._root / "proc/meminfo").get("MemAvailable")]
-        for folder, (limit_file, usage_file, prefix) in self._limited:
+        for folder, (limit_files, usage_file, prefix) in self._limited:
             stat = sizes(folder / "memory.stat")
-            used = sizes(folder / usage_file)[""] - stat[f"{prefix}active_file"] - stat[f"{prefix}inactive_file"]
-            if limit := sizes(folder / limit_file)[""]:
-                rooms.append(max(0, limit - used))
+            used = sizes(folder / usage_file)[""] - sum(stat[prefix + name] for name in RECLAIMABLE)
+            rooms += [max(0, limit - used) for limit in _limits(folder, limit_files)]
         return min((room for room in rooms if room is not None), default=None)
 
     @cached_property
-    def _limited(self) -> list[tuple[Path, tuple[str, str, str]]]:
+    def _limited(self) -> list[tuple[Path, tuple[tuple[str, ...], str, str]]]:
         groups = ((folder, files) for name, files in MEMORY_FILES.items() for folder in _folders(self._root, name))
-        return [(folder, files) for folder, files in groups if 0 < sizes(folder / files[0])[""] < NO_LIMIT]
+        return [(folder, files) for folder, files in groups if _limits(folder, files[0])]
+
+
+def _limits(folder: Path, names: tuple[str, ...]) -> list[int]:
+    """Return the bytes in those of a cgroup's files that set a limit."""
+    return [limit for name in names if 0 < (limit := sizes(folder / name)[""]) < NO_LIMIT]
 
 
 def sizes(path: Path) -> Counter[str]:
@@ -49,13 +55,18 @@ def sizes(path: Path) -> Counter[str]:
 
 
 def cpus(root: Path = ROOT) -> int:
-    """Return the number of CPUs that the affinity and the cgroup's limit allow."""
+    """Return the number of threads that can run all the time without being throttled, but at least one."""
+    return max(1, int(cpu_limit(root)))
+
+
+def cpu_limit(root: Path = ROOT) -> float:
+    """Return the CPU seconds per second that the affinity and the cgroup's limit allow, such as 0.5."""
     allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     quotas = [
         *values(root, "", "cpu.max"),
         *values(root, "cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us"),
     ]
-    return max(1, min([allowed, *(quota // period for quota, period in quotas)]))
+    return min([allowed, *(quota / period for quota, period in quotas)])
 
 
 def cpu_seconds(root: Path = ROOT) -> float | None:

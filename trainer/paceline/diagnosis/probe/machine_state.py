@@ -94,13 +94,13 @@ class MachineState:
             rows = [line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu")]
             allowed = {f"cpu{number}" for number in os.sched_getaffinity(0)}
             ticks = sum(int(row[4]) + int(row[5]) for row in rows if row[0] in allowed)  # Idle, and waiting for I/O.
-            usage = cgroups.cpu_seconds() if self._cpus < len(allowed) else 0.0
+            usage = cgroups.cpu_seconds() if self._cpu_limit < len(allowed) else 0.0
         except (OSError, ValueError, IndexError):
             return None
         if usage is None or not ticks:
             return None
         seconds, idle, used = _growth(self._idle, ticks / os.sysconf("SC_CLK_TCK"), usage)
-        return max(0.0, min(idle / seconds, self._cpus - used / seconds)) if seconds > SHORTEST_SECONDS else None
+        return max(0.0, min(idle / seconds, self._cpu_limit - used / seconds)) if seconds > SHORTEST_SECONDS else None
 
     def _cpu_use(self, device: torch.device) -> CpuUse:
         """Read from the kernel how long the training thread has run, and how long it has waited for a CPU."""
@@ -118,6 +118,10 @@ class MachineState:
     @cached_property
     def _cpus(self) -> int:
         return cgroups.cpus()
+
+    @cached_property
+    def _cpu_limit(self) -> float:
+        return cgroups.cpu_limit()
 
     def _throttled(self) -> float | None:
         counts = cgroups.cpu_periods()

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from paceline.base import cgroups
 from paceline.base.files.patient_log import retry_on_full_disk
 from paceline.launch import startup
 from paceline.launch.command import PRIVATE_FOLDER, wrapped
@@ -180,9 +181,8 @@ class RunProcesses:
 
     @property
     def _threads(self) -> int:
-        """Return the number of PyTorch threads per process."""
-        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        return max(1, cpus // len(self._members))
+        """Return the number of PyTorch threads per process, for a user who has set none."""
+        return max(1, cgroups.cpus() // len(self._members))
 
     def _sockets(self) -> list[tuple[str, str, socket.socket]]:
         """Return (purpose, replica name, socket) for every socket."""
@@ -269,7 +269,8 @@ class RunProcesses:
     def _environment(self) -> dict[str, str]:
         """Return the runner's environment with the workers' PATH, unbuffered UTF-8 output and a thread limit."""
         output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
-        own = {"PATH": self.request.search_path, "OMP_NUM_THREADS": str(self._threads)} | output
+        own = {"PATH": self.request.search_path} | output
+        own["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS") or str(self._threads)
         own[SUPERVISOR] = str(os.getpid())
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
         return inherited | own
