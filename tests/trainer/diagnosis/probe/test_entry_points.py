@@ -4,7 +4,10 @@ import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
+from paceline.base._torch import compat
+from paceline.diagnosis._torch import known_frames
 from paceline.diagnosis.probe.loader_samples import LoaderState
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
@@ -77,21 +80,41 @@ def test_validation_is_evaluation_but_a_teacher_is_not(telemetry):
         clock.forward_called()
 
 
+class StateSampler:
+    """An endless sampler that records the phase and the loader's state whenever it is read."""
+
+    def __init__(self, telemetry):
+        self._telemetry = telemetry
+        self.seen = []
+
+    def __iter__(self):
+        while True:
+            self.seen.append((self._telemetry.clock.phase, self._telemetry.sampler.loaders.state))
+            yield 0
+
+
 @pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.sweep)])
 def test_states_of_a_persistent_loader_are_in_the_data_phase(telemetry, method):
-    seen = []
-
-    class Sampler:
-        def __iter__(self):
-            while True:
-                seen.append((telemetry.clock.phase, telemetry.sampler.loaders.state))
-                yield 0
-
+    sampler = StateSampler(telemetry)
     options = {"num_workers": 1, "prefetch_factor": 1, "persistent_workers": True, "multiprocessing_context": method}
-    loader = DataLoader(range(1), sampler=Sampler(), **options)
+    loader = DataLoader(range(1), sampler=sampler, **options)
     for first in (LoaderState.STARTING, LoaderState.REFILLING):
         batches = iter(loader)
         next(batches), next(batches)
-        assert seen[-3:] == [("data", first), ("data", first), ("data", LoaderState.RUNNING)]
+        assert sampler.seen[-3:] == [("data", first), ("data", first), ("data", LoaderState.RUNNING)]
     facts = telemetry.loaders.training
     assert (facts.processes, facts.is_persistent) == (1, True)
+
+
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata calls it.
+def test_stateful_loader_is_timed_and_recognized_like_torchs_own(telemetry):
+    sampler = StateSampler(telemetry)
+    options = {"num_workers": 1, "prefetch_factor": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+    loader = StatefulDataLoader(range(1), sampler=sampler, **options)
+    next(iter(loader))
+    batches = iter(loader)
+    assert sampler.seen[-1] == ("data", LoaderState.REFILLING)
+    next(batches)
+    assert telemetry.loaders.training.processes == len(telemetry.loaders.training.pids) == 1
+    for frames in (known_frames.AWAITS_BATCH, known_frames.STARTS_LOADER):
+        assert {compat.find(name).__module__.partition(".")[0] for name in frames} == {"torch", "torchdata"}

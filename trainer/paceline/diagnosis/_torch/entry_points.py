@@ -29,6 +29,10 @@ ITERATOR_RESET = "torch.utils.data.dataloader:_BaseDataLoaderIter._reset"  # Its
 ITERATOR_NEXT = "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__"
 ITERATOR_SHUTDOWN = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._shutdown_workers"
 PARALLEL_ITERATOR = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
+# torchdata's StatefulDataLoader has its own versions of two of these.
+TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
+STATEFUL_LOADER_ITER = f"{TORCHDATA}:StatefulDataLoader.__iter__"
+STATEFUL_ITERATOR_SHUTDOWN = f"{TORCHDATA}:_StatefulMultiProcessingDataLoaderIter._shutdown_workers"
 GRADIENT_MODES = (
     "torch:set_grad_enabled.__init__",  # no_grad calls this.
     "torch:set_grad_enabled.__call__",

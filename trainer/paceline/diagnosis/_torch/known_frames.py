@@ -23,6 +23,10 @@ CALLS_MODEL = Frames(
     }
 )
 ALL = AWAITS_BATCH | STARTS_LOADER | FETCHES | COMPILES | RECORDS_ANOMALY | ITERATES_TENSOR | CALLS_MODEL
+# torchdata's StatefulDataLoader has a copy of torch's iterator. `ALL` has only torch's own functions.
+STATEFUL_ITERATOR = "torchdata.stateful_dataloader.stateful_dataloader:_StatefulMultiProcessingDataLoaderIter"
+AWAITS_BATCH |= {f"{STATEFUL_ITERATOR}._try_get_data"}
+STARTS_LOADER |= {f"{STATEFUL_ITERATOR}.{name}" for name in ("__init__", "_shutdown_workers")}
 
 
 def name(site: Site) -> str:

@@ -65,6 +65,9 @@ class TimedLoaders:
         iterator, loader, *_ = *arguments, *keywords.values()
         iteration = Iteration(int(loader.num_workers), bool(loader.persistent_workers))
         self._iterations[iterator] = iteration
+        if type(iterator).__module__ == entry_points.TORCHDATA:  # Not earlier, so that only the script imports it.
+            entry_points.observe(entry_points.STATEFUL_LOADER_ITER, self._start)
+            entry_points.observe(entry_points.STATEFUL_ITERATOR_SHUTDOWN, self._shut_down)
         self._loaders.is_forking = iteration.processes > 0
         if iteration.processes and self._clock.is_training_thread():
             self._loaders.state = iteration.state = LoaderState.STARTING
