@@ -5,6 +5,7 @@ import sys
 from datetime import timedelta
 from itertools import cycle
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from paceline.base._torch import (
     introspection,
     optimizer_hooks,
     process_groups,
+    recorded_groups,
     tensors,
 )
 from paceline.diagnosis._torch import collective_waits, flight_recorder, known_frames, thread_stacks
@@ -40,10 +42,13 @@ def an_optimizer(kind=torch.optim.SGD):
 
 def test_this_torch_has_the_private_apis():
     names = private_names.of_package()
-    assert {"torch:_lazy_clone", "torch._C:_is_cow_tensor", flight_recorder.DUMP, *known_frames.ALL} < {*names}
+    assert {process_groups.GROUP_COUNT, flight_recorder.DUMP, *known_frames.ALL} < {*names}
     may_lack = set() if dist.is_nccl_available() else {flight_recorder.NCCL_DUMP, process_groups.NCCL2}
+    if not dist.is_xccl_available():
+        may_lack.add(flight_recorder.XCCL_DUMP)
     if versions.release(torch.__version__) < versions.release(versions.KNOWN_GOOD["torch"][1]):
         may_lack |= {process_groups.SET_TIMEOUT, process_groups.NCCL2, *collective_waits.NEWER_WAITS}
+        may_lack |= {recorded_groups.HOOK, flight_recorder.XCCL_DUMP}
     assert [name for name in names if name not in may_lack and compat.find(name) is None] == []
 
 
@@ -84,6 +89,38 @@ def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):
         assert calls == ["begin", "end"]
     finally:
         dist.destroy_process_group()
+
+
+def test_unregistered_group_is_recorded_if_this_torch_has_the_hook():
+    store = dist.HashStore()
+    timeout = timedelta(seconds=30)
+    backend = process_groups.unregistered_group(store, 0, 1, timeout, timeout)
+    group = recorded_groups.record(backend, "gloo", "ring", store, [3], torch.device("cpu"))
+    try:
+        group.allreduce([torch.ones(5)]).wait()
+        traffic = flight_recorder.read()
+    finally:
+        recorded_groups.stop()
+    expected = [("ring/3", 1, "all_reduce of 5 Float values")] if compat.find(recorded_groups.HOOK) else []
+    assert [tuple(each) for each in (traffic.recent if traffic else ())] == expected
+    assert (group.name(), flight_recorder.read()) == ("gloo", None)
+
+
+@pytest.mark.parametrize(
+    ("config", "recorder"),
+    [("cuda:nccl", "nccl2"), ("cpu:gloo,cuda:nccl-lazy", "nccl-lazy"), ("cpu:mpi", "mpi"), ("xpu:xccl", "xccl")],
+)
+def test_recorder_of_each_groups_backend_is_read(monkeypatch, config, recorder):
+    entry = {"process_group": ["0"], "collective_seq_id": 7, "profiling_name": f"{recorder}:barrier", "is_p2p": False}
+
+    def dump(name, arguments, is_expected):
+        asked = ("xccl",) if name == flight_recorder.XCCL_DUMP else arguments[2:]
+        return [entry | {"state": "completed"}] if asked == (recorder,) else []
+
+    group = SimpleNamespace(group_name="0", _get_sequence_number_for_group=lambda: 7)
+    monkeypatch.setattr(flight_recorder, "_groups", lambda: [(group, 0, config)])
+    monkeypatch.setattr(flight_recorder, "_dump", dump)
+    assert [tuple(each) for each in flight_recorder.read().recent] == [("0/0", 7, "barrier")]
 
 
 def test_collective_count_and_ddp_join_are_observable():
@@ -235,13 +272,14 @@ def test_private_gloo_group_works_without_a_default_group():
 
 BINDS_NCCL = """
 import contextlib, datetime, os, torch, torch.distributed as dist
-from paceline.base._torch import process_groups
+from paceline.base._torch import process_groups, recorded_groups
 options = dist.ProcessGroupNCCL.Options()
 options.enable_reconfigure = True  # Such a group can be created without a driver.
 dist.ProcessGroupNCCL.Options = lambda: options
 torch.cuda.device = contextlib.nullcontext
 timeout = datetime.timedelta(seconds=30)
 group = process_groups.accelerator_group("nccl", dist.HashStore(), 1, 4, timeout, torch.device("cuda", 2))
+recorded_groups.record(group, "nccl", "ring", dist.HashStore(), range(4), torch.device("cuda", 2))
 print(group.bound_device_id, flush=True)
 os._exit(0)  # The group's destructor needs the driver.
 """

@@ -29,7 +29,7 @@ def first_timeout():
 
 
 def read_recorders():
-    flight_recorder._entries(has_device=True)
+    flight_recorder._entries({"nccl"})
 
 
 def judge_precision():

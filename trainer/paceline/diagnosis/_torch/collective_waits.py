@@ -108,11 +108,9 @@ def operation_count() -> int | None:
     return None
 
 
-def is_on_device(group: Any) -> bool:
-    """Return True if a group's collectives run on a device, so that any read of a tensor may wait for them."""
-    with suppress(KeyError, RuntimeError, ValueError):  # It has just been destroyed.
-        return any(name in str(dist.get_backend_config(group)) for name in ON_DEVICE)
-    return False
+def is_on_device(backends: str) -> bool:
+    """Return True if a group with these backends runs collectives on a device, where any read may wait for them."""
+    return any(name in backends for name in ON_DEVICE)
 
 
 def groups() -> list[Any]:

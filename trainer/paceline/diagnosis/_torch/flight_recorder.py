@@ -4,13 +4,14 @@ import json
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import torch.distributed as dist
 
-from paceline.base._torch import compat
+from paceline.base._torch import compat, recorded_groups
 from paceline.base._torch import device as devices
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis._torch import collective_waits
@@ -20,6 +21,7 @@ Entry = Mapping[str, Any]
 # Each backend has a recorder of its own.
 DUMP = "torch._C._distributed_c10d:_dump_fr_trace_json"
 NCCL_DUMP = "torch._C._distributed_c10d:_dump_nccl_trace_json"  # Only a build with NCCL has it.
+XCCL_DUMP = "torch._C._distributed_c10d:_dump_xccl_trace_json"  # The same for XCCL.
 LOSS = "a hang is explained without the workers' latest collectives"
 EQUAL_SIZES = re.compile("all_?reduce|broadcast|all_?gather|reduce_scatter")
 AROUND = 2  # Collectives of a group that are kept before its first unfinished one, and from that on.
@@ -31,14 +33,16 @@ def read() -> Traffic | None:
     keys = {}
     counts = {}
     on_device = set()
-    for group in collective_waits.groups()[:MAX_GROUPS]:
-        with suppress(AttributeError, KeyError, RuntimeError, ValueError):
-            key = f"{group.group_name}/{min(dist.get_process_group_ranks(group))}"[-TEXT_LENGTH:]
+    backends = set[str]()
+    for group, first_rank, config in islice(_groups(), MAX_GROUPS):
+        with suppress(AttributeError, RuntimeError):
+            key = f"{group.group_name}/{first_rank}"[-TEXT_LENGTH:]
             counts[key] = int(group._get_sequence_number_for_group())
             keys[group.group_name] = key
-            if collective_waits.is_on_device(group):
+            backends.update(each.rpartition(":")[2] for each in config.split(","))
+            if collective_waits.is_on_device(config):
                 on_device.add(key)
-    entries = _entries(has_device=bool(on_device)) if counts else []
+    entries = _entries(backends) if counts else []
     # The two backends of one group may count separately.
     entries = [each for each in entries if not (_is_gloo(each) and keys.get(each["process_group"][0]) in on_device)]
     if any(not (on_device and _is_gloo(each)) for each in entries):
@@ -67,12 +71,24 @@ def traffic_of(entries: Iterable[Entry], keys: Mapping[str, str], counts: Mappin
     return Traffic(issued, tuple(sorted(unfinished)), tuple(recent[:MAX_RECENT]))
 
 
-def _entries(has_device: bool) -> list[Entry]:
-    """Return the entries of all recorders. Warn of one that cannot be read, unless this torch need not have it."""
-    uses_nccl = has_device and dist.is_nccl_available()
+def _groups() -> Iterator[tuple[Any, int, str]]:
+    """Yield each process group with its lowest rank and its backends, such as `cpu:gloo,cuda:nccl`."""
+    for each in recorded_groups.current():
+        yield each.group, min(each.ranks), each.backend
+    for group in collective_waits.groups():
+        with suppress(KeyError, RuntimeError, ValueError):  # It has just been destroyed.
+            yield group, min(dist.get_process_group_ranks(group)), str(dist.get_backend_config(group))
+
+
+def _entries(backends: Collection[str]) -> list[Entry]:
+    """Return the entries of these backends' recorders. Warn of one that this torch should have, but is unreadable."""
+    uses_nccl = any("nccl" in name for name in backends) and dist.is_nccl_available()
     entries = _dump(DUMP, (), is_expected=True) + _dump(NCCL_DUMP, (), is_expected=uses_nccl)
-    for backend in ("nccl", "nccl2"):  # Older releases lack the argument that names a backend.
-        entries += _dump(DUMP, (True, False, backend), is_expected=uses_nccl and compat.is_newer_than_tested())
+    if "xccl" in backends:
+        entries += _dump(XCCL_DUMP, (True, False), is_expected=compat.is_newer_than_tested())
+    # The name nccl may stand for nccl2. Older releases lack the argument that names a backend.
+    for backend in sorted({*backends, *(["nccl2"] if "nccl" in backends else [])} - {devices.GLOO, "xccl"}):
+        entries += _dump(DUMP, (True, False, backend), is_expected=compat.is_newer_than_tested())
     return entries
 
 

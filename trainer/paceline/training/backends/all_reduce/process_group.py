@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 
 from paceline.base._torch import device as devices
+from paceline.base._torch import recorded_groups
 from paceline.base._torch.device import GLOO
 from paceline.base._torch.process_groups import (
     DefaultGroup,
@@ -246,12 +247,14 @@ class GroupMaker:
             group: Any = dist.new_group(timeout=first_timeout(timeout, self._limit))
             set_timeout(self._limit, group)
         else:
-            store = PrefixStore(f"generation-{self.generation}/group-{number}", self._store)
+            name = f"generation-{self.generation}/group-{number}"
+            store = PrefixStore(name, self._store)
             if self._backend == GLOO:
                 group = unregistered_group(store, rank, len(self.members), timeout, self._limit)
             else:
                 group = accelerator_group(self._backend, store, rank, len(self.members), self._limit, self._device)
                 self._accelerator_groups.append(group)
+            group = recorded_groups.record(group, self._backend, name, store, self.members, self._device)
         connections = self._connections(str(number), before)
         star = None
         if self._backend == GLOO and len(self.members) > 1:
@@ -271,6 +274,7 @@ class GroupMaker:
 
     def close(self) -> None:
         """Shut down the accelerator's unregistered groups, whose threads would use the store while Python exits."""
+        recorded_groups.stop()
         while self._accelerator_groups:
             self._accelerator_groups.pop().shutdown()
 

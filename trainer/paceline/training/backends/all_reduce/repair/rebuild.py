@@ -19,7 +19,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from paceline.base._torch import process_groups
+from paceline.base._torch import process_groups, recorded_groups
 from paceline.base._torch.device import GLOO
 from paceline.base.transport.messages import parse, plain
 from paceline.diagnosis.probe import failure
@@ -327,6 +327,7 @@ class RingRecovery:
             recovery.group.buffers.drain()
 
     def _end_groups(self) -> None:
+        recorded_groups.stop()
         for process_group in self._process_groups:
             process_group.end()
         if self._maker.owns_default and dist.is_initialized():
