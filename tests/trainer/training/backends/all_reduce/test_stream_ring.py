@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from paceline.diagnosis.probe import failure
-from paceline.training.backends.all_reduce import ring_optimizer, ring_rounds
+from paceline.training.backends.all_reduce import ring_rounds
 from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.collective_sums import QuantizedSum
 from paceline.training.backends.all_reduce.ring_links import RingLinks
@@ -126,11 +126,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("keeps", [False, True])
-def test_step_reads_a_gradient_again_only_if_it_may_have_changed(keeps, tmp_path, monkeypatch):
-    check = ring_optimizer.first_not_finite
-    read = []
-    monkeypatch.setattr(ring_optimizer, "first_not_finite", lambda each: read.append(each[0]) or check(each))
-
+def test_step_skips_a_gradient_that_the_script_made_nonfinite(keeps, tmp_path):
     def work(worker):
         model, optimizer, _ = distributed(worker, LARGE, keeps=keeps)
         for change in CHANGES.values():
@@ -141,22 +137,6 @@ def test_step_reads_a_gradient_again_only_if_it_may_have_changed(keeps, tmp_path
         return model[0].detach()
 
     assert all(torch.equal(weights, -torch.ones(LARGE)) for weights in together(work, tmp_path))
-    assert [gradient is None for gradient in read] == [True] * 2 + [False] * 8
-
-
-@TRANSPORTS
-def test_all_workers_learn_of_a_nonfinite_value_in_any_piece(streams, tmp_path):
-    def work(worker):
-        flagged = []
-        for index in range(5):
-            source, flags = torch.ones(4), torch.zeros(1)
-            source[index : index + (worker.rank == 3)] = torch.nan
-            summand = Summand(source, source, watches=True)
-            worker.group.mean([summand, Summand(flags, flags, judges=[summand])], 4).wait()
-            flagged.append(bool(flags))
-        return flagged
-
-    assert together(work, tmp_path, 4, streams=streams) == [[True] * 4 + [False]] * 4
 
 
 def test_released_means_need_no_second_buffer(tmp_path):

@@ -17,7 +17,6 @@ class CollectiveMean:
 
     def __init__(self, group: Any, summands: Sequence[Summand], divisor: int) -> None:
         for summand in summands:
-            summand.judge()
             summand.watch(summand.source.numpy())
             torch.div(summand.source, divisor, out=summand.target)
         self._works = [group.allreduce([summand.target]) for summand in summands]

@@ -15,15 +15,15 @@ EXACT = 1 << 24  # float32 represents integers exactly up to this value.
 
 
 class _Buffer:
-    """A flat buffer: each parameter's gradient, a presence flag for each, `common`, and one for a `Summand`."""
+    """A flat buffer: each parameter's gradient, a presence flag for each, and one element for `common`."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         dtype = torch.float32 if parameters[0].dtype in HALVES else parameters[0].dtype
-        sizes = [*(p.numel() for p in parameters), len(parameters), 1, 1]
+        sizes = [*(p.numel() for p in parameters), len(parameters), 1]
         self.flat = torch.zeros(sum(sizes), dtype=dtype, device=parameters[0].device)
-        *pieces, self.presence, self.common, _ = self.flat.split(sizes)
+        *pieces, self.presence, self.common = self.flat.split(sizes)
         self.views = [piece.view(p.shape) for piece, p in zip(pieces, parameters, strict=True)]
-        self.values, self.flags = self.flat.split([sum(sizes[:-3]), sum(sizes[-3:])])
+        self.values, self.flags = self.flat.split([sum(sizes[:-2]), sum(sizes[-2:])])
         self.targets = [*self.views, self.presence]
 
 

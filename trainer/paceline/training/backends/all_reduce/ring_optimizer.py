@@ -12,7 +12,6 @@ from paceline.base._torch.optimizer_hooks import ADDED_LATE, on_step
 from paceline.base._torch.tensors import inner_tensors
 from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.wait_time import Waiting
-from paceline.training._torch.sealed_tensors import unseal
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.buffer_broadcast import Buffers
@@ -101,7 +100,7 @@ class RingOptimizer:
         self.calls_closures = self.calls_closures or self._evaluates
         if closure is not None and self._evaluates:  # It computes gradients within the step, maybe repeatedly.
             return (arguments[0], self._evaluated(closure), *arguments[2:]), _without(named, "closure")
-        unchecked = self._settle()
+        self._settle()
         if self.buffers:
             self.buffers.begin()
             if self.is_replaceable:
@@ -110,7 +109,7 @@ class RingOptimizer:
         if self.steps_to_replay:
             self._hide_gradients()
         elif self.checks_gradients:
-            self._skip_if_not_finite(unchecked)
+            self._skip_if_not_finite()
         if self.is_replaceable and not _is_torchs_own(self.optimizer):
             self._settings = _settings(self.optimizer)
         return None
@@ -159,13 +158,13 @@ class RingOptimizer:
             self._hidden = None
         self.listener.after_update(self, skipped)
 
-    def _skip_if_not_finite(self, unchecked: Sequence[torch.Tensor | None]) -> None:
+    def _skip_if_not_finite(self) -> None:
         """Skip the update if the mean gradient is not finite. Every worker sees the same mean; a GradScaler checks
         itself.
         """
         if getattr(self.optimizer, "found_inf", None) is not None:
             return
-        index = first_not_finite(unchecked)
+        index = first_not_finite([p.grad for p in self.parameters])
         if index is None:
             return
         own = next((name for r in self.reducers if (name := r.own_not_finite()) is not None), None)
@@ -178,8 +177,8 @@ class RingOptimizer:
         for parameter in self.parameters:
             parameter.grad = None
 
-    def _settle(self) -> list[torch.Tensor | None]:
-        """Make the gradients final, and return them, with None for those that are known to be finite."""
+    def _settle(self) -> None:
+        """Make the gradients final."""
         trained = trained_parameters(self.optimizer)
         if len(trained) != len(self.parameters) or any(map(is_not, trained, self.parameters)):
             if not set(self.parameters) <= set(trained):
@@ -188,7 +187,6 @@ class RingOptimizer:
         self._seen = [reducer.settle(seen) for reducer, seen in zip(self.reducers, self._seen, strict=True)]
         if self.max_norm is not None:
             _clip(self.parameters, self.max_norm, getattr(self.optimizer, "grad_scale", None))
-        return [None if p.grad is None or unseal(p.grad) else p.grad for p in self.parameters]
 
     def _adopt(self) -> None:
         """Include the parameter groups that were added since the last step, with worker 0's values."""

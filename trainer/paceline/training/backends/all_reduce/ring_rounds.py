@@ -6,7 +6,7 @@ values. The finished piece then travels round once more, so all workers end with
 Exact rounds work on NumPy views, because every torch call, even for a view, releases the GIL and then waits for it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,19 +32,12 @@ class Summand:
     target: torch.Tensor
     watches: bool = False
     squares: float = 0.0  # If `watches` is set, the source's sum of squares, without pieces too small to matter.
-    judges: Sequence["Summand"] = ()  # The source's last element becomes 1 if one of these may not be finite, else 0.
 
     def watch(self, piece: Any) -> None:
         """Count a NumPy view of a piece of the source, before it is overwritten."""
         if self.watches and not _is_below_two(piece):
             values = torch.from_numpy(piece)  # NumPy's dot product would start threads of its own.
             self.squares += torch.dot(values, values).item()
-
-    def judge(self) -> None:
-        """Set that element, once all pieces have been watched. A mean of such sources is finite despite rounding."""
-        if self.judges:
-            most = torch.finfo(self.source.dtype).max / 2
-            self.source.numpy()[-1] = not all(each.watches and each.squares <= most for each in self.judges)
 
     def is_finite(self) -> bool:
         """Return False if the source's sum of squares is not finite in its dtype."""
@@ -88,9 +81,6 @@ class Rounds:
             yield [slice(start + size * piece // workers, start + size * (piece + 1) // workers) for piece in order]
 
     def _exact(self, summand: Summand, sources: list[Any], targets: list[Any], divisor: int) -> Round:
-        for _ in sources[1:] if summand.judges else ():  # Earlier rounds watch their last pieces meanwhile.
-            yield self._scratch_array[:0], self._scratch_array[:0]
-        summand.judge()
         outgoing = sources[0]
         summand.watch(outgoing)
         for source, target in zip(sources[1:], targets[1:], strict=True):

@@ -6,7 +6,6 @@ from typing import Any
 import torch
 
 from paceline.base._torch.tensors import has_own_memory
-from paceline.training._torch.sealed_tensors import seal
 from paceline.training.backends.all_reduce.reduction_bucket import GradientBucket, ReductionBucket
 from paceline.training.backends.all_reduce.ring_rounds import Summand
 
@@ -30,14 +29,7 @@ class StreamedBucket(ReductionBucket):
         pairs = zip(sources, buffer.views, strict=True)
         self._summands = [Summand(source.view(-1), target.view(-1), self.watches) for source, target in pairs]
         self._divisor = 1
-        flags = Summand(buffer.flags, buffer.flags, judges=self._summands)
-        self._work = group.mean([*self._summands, flags], self.world_size)
-
-    def write(self) -> list[int]:
-        """Copy the means into the gradients, and return the indices of parameters that have none on any worker."""
-        nowhere = super().write()
-        _seal_if_finite(self.parameters, self._buffer.flags)
-        return nowhere
+        self._work = group.mean([*self._summands, Summand(buffer.flags, buffer.flags)], self.world_size)
 
     def _check_own(self, _: Sequence[torch.Tensor | None]) -> None:
         self._own_norms = [(i, torch.inf) for i, summand in enumerate(self._summands) if not summand.is_finite()]
@@ -53,8 +45,7 @@ class InPlaceBucket(GradientBucket):
 
     def __init__(self, parameters: Sequence[torch.Tensor], world_size: int) -> None:
         super().__init__(parameters, world_size)
-        # Whether each gradient is present, and then whether any is not finite.
-        self._flags = torch.empty(len(parameters) + 1, dtype=parameters[0].dtype, device="cpu")
+        self._presence = torch.empty(len(parameters), dtype=parameters[0].dtype, device="cpu")
         self._summands: list[Summand] = []
         self._copies: dict[int, torch.Tensor] = {}
         self._not_finite: int | None = None
@@ -68,18 +59,17 @@ class InPlaceBucket(GradientBucket):
         """Start averaging the current gradients. Raises RuntimeError if one is sparse."""
         self._summands = []
         self._copies = {}
-        self._flags.fill_(1)
+        self._presence.fill_(1)
         for index, parameter in enumerate(self.parameters):
             values = parameter.grad
             if values is None:
                 values = self._copies[index] = parameter.new_zeros(parameter.shape)
-                self._flags[index] = 0
+                self._presence[index] = 0
             elif not (_is_flat(values, parameter.dtype) and has_own_memory(values)):
                 values = self._copies[index] = parameter.new_empty(parameter.shape).copy_(values)
             flat = values.detach().view(-1)
             self._summands.append(Summand(flat, flat, self.watches))
-        flags = Summand(self._flags, self._flags, judges=self._summands)
-        self._work = group.mean([*self._summands, flags], self.world_size)
+        self._work = group.mean([*self._summands, Summand(self._presence, self._presence)], self.world_size)
 
     def wait(self) -> None:
         """Wait for the means."""
@@ -101,21 +91,13 @@ class InPlaceBucket(GradientBucket):
             parameter = self.parameters[index]
             if parameter.grad is not None:
                 parameter.grad.copy_(mean)
-            elif self._flags[index]:
+            elif self._presence[index]:
                 parameter.grad = torch.empty_like(parameter, requires_grad=False).copy_(mean)
             else:
                 nowhere.append(index)
         self._summands = []
         self._copies = {}
-        _seal_if_finite(self.parameters, self._flags)
         return nowhere
-
-
-def _seal_if_finite(parameters: Sequence[torch.Tensor], flags: torch.Tensor) -> None:
-    """Spare the step its check of these means, if every worker has found its own gradients finite."""
-    for parameter in () if flags.numpy()[-1] else parameters:
-        if parameter.grad is not None and parameter.grad.dtype == flags.dtype:
-            seal(parameter.grad)
 
 
 def _is_flat(gradient: torch.Tensor | None, dtype: torch.dtype) -> bool:
