@@ -16,6 +16,7 @@ from paceline_core.status import (
     BOUNDED,
     Findings,
     GoodputStatus,
+    HealthWarnings,
     Lenient,
     LossNotFinite,
     Quarantine,
@@ -23,6 +24,7 @@ from paceline_core.status import (
     Status,
     Verdict,
     WorkerStatus,
+    health_warnings,
 )
 
 # The file leaves out the keys that do not apply to its kind of job, and those that were not measured.
@@ -55,6 +57,7 @@ MEASURED = (
     "verdict",
     "goodput",
     "warnings",
+    "health",
 )
 
 
@@ -126,6 +129,7 @@ class Result(Lenient, kw_only=True):
     quarantined: Annotated[tuple[Quarantine, ...], BOUNDED] = ()
     weights_not_finite: str | None = None  # The name of a non-finite tensor.
     warnings: tuple[str, ...] = ()
+    health: HealthWarnings = ()
     error: Failure | None = None
     explanation: Explanation | None = None
     replay_of: str | None = None
@@ -147,6 +151,7 @@ class Result(Lenient, kw_only=True):
             loss_not_finite=status.loss_not_finite,
             gradients_not_finite=status.gradients_not_finite,
             quarantined=status.quarantined,
+            health=tuple(health_warnings(status.health, status.loss_not_finite, self.weights_not_finite)),
         )
 
     def last_status(self) -> Status | None:
@@ -170,6 +175,7 @@ class Result(Lenient, kw_only=True):
             gradients_not_finite=self.gradients_not_finite,
             quarantined=self.quarantined,
             weights_not_finite=self.weights_not_finite,
+            health=self.health,
             explanation=self.explanation,
         )
 

@@ -18,13 +18,15 @@ from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import Finding
+from paceline_core.diagnosis.health import HealthWarning, with_reported
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
-from paceline_core.reporting import shortfalls
+from paceline_core.reporting import finiteness, shortfalls
 
 BOUNDED = Meta(max_length=MAX_NAMES)
 Findings = Annotated[tuple[Finding, ...], Meta(max_length=50)]  # The most costly first.
 Reported = Annotated[dict[str, float | None], BOUNDED]  # The script's values. None stands for a non-finite one.
+HealthWarnings = Annotated[tuple[HealthWarning, ...], Meta(max_length=20)]
 _fields = cache(msgspec.structs.fields)
 
 
@@ -54,6 +56,12 @@ class LossNotFinite(Struct, kw_only=True, omit_defaults=True):
     worker: Count | None = None
     step: Count
     value: str
+
+
+def health_warnings(health: HealthWarnings, loss: LossNotFinite | None, weights: str | None) -> list[HealthWarning]:
+    """Return the warnings of a document with these fields."""
+    of_loss = finiteness.of_loss(loss.worker or 0, loss.step, loss.value) if loss else None
+    return with_reported(health, of_loss, weights and finiteness.of_weights(weights))
 
 
 class Quarantine(Struct):
@@ -205,6 +213,12 @@ class Document(Lenient, kw_only=True):
     # With the launcher Command: the ranks that have been measured. While there is none, `workers` has the pods.
     ranks: Count | None = None
     launcher_warning: LauncherWarning | None = None
+    health: HealthWarnings = ()
+
+    @property
+    def health_warnings(self) -> list[HealthWarning]:
+        """Return all warnings about the training's health."""
+        return health_warnings(self.health, self.loss_not_finite, self.weights_not_finite)
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""
@@ -238,6 +252,7 @@ class Status(Document):
     account: Account | None = None  # Of all steps.
     advice: Advice | None = None
     stall: StallStatus | None = None
+    start: str | None = None  # With the launcher Command: where the ranks stand, if they have taken long to start.
     explanation: Explanation | None = None  # Of the latest stall, which outlasts it if the workers then fail.
 
     @property

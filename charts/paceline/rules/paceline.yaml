@@ -403,6 +403,22 @@ groups:
           description: Its memory grows steadily. A higher limit only delays the failure, so look for a leak.
           runbook_url: docs/runbooks/PacelineMemoryGrowing.md
 
+      - alert: PacelineUnhealthy
+        # The operator's condition outlives the pods, and the server's series also exists for an observed job.
+        expr: |
+          max by (namespace, training) (
+            paceline_server_health_warning == 1
+            or paceline_training_condition{condition="Unhealthy", status="True"} == 1
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} has a warning about its health, so its
+            model may be useless.
+          description: >-
+            Its weights are not finite, its replicas have drifted apart, or all of its workers read the same batches.
+          runbook_url: docs/runbooks/PacelineUnhealthy.md
+
       - alert: PacelineServerSaturated
         # Only servers with embedding tables have pulls.
         expr: |

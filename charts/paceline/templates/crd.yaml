@@ -2697,8 +2697,8 @@ spec:
                     type:
                       type: string
                       description: Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint),
-                        GpuUnused and MemoryGrowing (only while true), ResultsSaved (only with spec.results), Suspended, Succeeded,
-                        Failed, Finished or Stalled (only once failed).
+                        GpuUnused, MemoryGrowing and Unhealthy (only while true), ResultsSaved (only with spec.results), Suspended,
+                        Succeeded, Failed, Finished or Stalled (only once failed).
                     status:
                       type: string
                       description: True, False or Unknown.

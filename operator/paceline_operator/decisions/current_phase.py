@@ -122,7 +122,8 @@ def _running(observed: Observed, progress: TrainingProgress | None, before: Obje
         return CurrentPhase("Running", "Restoring", transfer.message or "restoring a checkpoint")
     if not (progress.training if progress else previous == "Training"):
         awaited = "the command's ranks to train" if observed.spec.runs_command else "every worker to join"
-        return CurrentPhase("Running", join_timeout.JOINING, f"all pods are running; waiting for {awaited}")
+        where = f": {progress.start}" if progress and progress.start else ""
+        return CurrentPhase("Running", join_timeout.JOINING, f"all pods are running; waiting for {awaited}{where}")
     if ranks := progress.ranks if progress else before.get("ranks"):
         return CurrentPhase("Running", "Training", f"{ranks:,} {'ranks are' if ranks > 1 else 'rank is'} training")
     return CurrentPhase("Running", "Training", "all workers are training" + resumption.this_attempt(before))

@@ -1,11 +1,13 @@
 """Explain the pod that failed first with the training's last report. Pure."""
 
+from dataclasses import replace
+
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.memory import MemoryStatus
-from paceline_core.failures import launcher_hints
+from paceline_core.failures import launcher_hints, symptoms
 from paceline_core.failures.explanation import explain, with_untested_torch
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
+from paceline_core.failures.states import Explanation
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import ContainerExit, Pod
 from paceline_operator.decisions.pod_failures import FailureCause
@@ -26,22 +28,28 @@ def _message(observed: Observed, pod: Pod, cause: FailureCause) -> str:
     has_trained = pod.is_worker and not pod.end.container and (observed.state.joined or observed.memory)
     if is_killed and not has_trained:
         return f"{cause.message}: {TOO_SMALL}"
-    kind, line, lacked = (
-        "".join(filter(str.isprintable, str(pod.end.details.get(name, ""))[:TEXT_LENGTH]))
-        for name in ("kind", "line", "lacked")
+    message = explanation(observed, pod, cause).message
+    hint = None if has_trained else _launcher_hint(observed, pod, pod.end)
+    return message if hint is None else f"{message}. {hint}"
+
+
+def explanation(observed: Observed, pod: Pod, cause: FailureCause) -> Explanation:
+    """Explain a pod whose processes have ended, as `paceline run` and `paceline observe` do."""
+    assert pod.end is not None, "it has ended"
+    end = symptoms.of_record(pod.end.code or 1, pod.end.details, pod.end.message)
+    end = replace(
+        end,
+        line=end.line if pod.is_worker else "",
+        is_victim=cause.victim and cause.self_reported,
+        lacked=symptoms.HOST if cause.reason == "OutOfMemory" else end.lacked,
     )
-    lacked = "host" if is_killed else lacked
-    is_victim = cause.victim and cause.self_reported
-    end = ProcessEnd(pod.end.code or 1, kind, line if pod.is_worker else "", is_victim=is_victim, lacked=lacked)
-    memory = _fastest_growing(observed, pod, on_device=lacked == "device")
+    memory = _fastest_growing(observed, pod, on_device=end.lacked == symptoms.DEVICE)
     step = pod.end.details.get("step")
     step = step if isinstance(step, int) and 0 < step <= MAX_COUNT else None
     failed = Process(None, pod.node, step, None, end, memory, cause.message.rstrip("."))
     # A node is named only if there is another.
     other = next((each.node for each in observed.current if each.node not in (None, pod.node)), None)
-    message = explain([failed, Process(None, other)], observed.stall).message
-    hint = None if has_trained else _launcher_hint(observed, pod, pod.end)
-    return message if hint is None else f"{message}. {hint}"
+    return explain([failed, Process(None, other)], observed.stall)
 
 
 def _launcher_hint(observed: Observed, pod: Pod, end: ContainerExit) -> str | None:

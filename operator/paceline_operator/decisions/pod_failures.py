@@ -1,9 +1,9 @@
 """Classify why a pod failed. The cases are tried in the order in which they appear. Pure."""
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from paceline_core.failures import symptoms
 from paceline_core.lifecycle import restart_policy
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.restart_policy import (
@@ -19,22 +19,11 @@ from paceline_operator.decisions.observe import EVICTED, ContainerExit, Pod
 
 SHOWN = 1500  # characters of a traceback or message in a condition
 STOPPED = "ProcessStopped"  # Reported by a pod's first process about another process that it killed.
-HUNG = "WorkerHung"  # Reported by the coordinator, or by the watchdog of the worker that it killed.
+HUNG = symptoms.HUNG  # Reported by the coordinator, or by the watchdog of the worker that it killed.
 SLOW_START = "SlowStart"
 RESTART_TIMED_OUT = "RestartTimedOut"
 STRAGGLER_REPLACED = "StragglerReplaced"
-PYTHON_FAILED = (1, 2)  # Exit codes after an exception, and for a missing script.
 FORGOTTEN = ("Unknown", "ContainerStatusUnknown")  # Exit reasons from containerd and the kubelet after a reboot.
-# The last line of a traceback, or of Python's report of a script that it cannot parse or open.
-EXCEPTION = re.compile(
-    r"^(?:\[rank\d+\]: )?((?:[\w.]*(?:Error|Exception)\b|\S*python[\d.]*: can't open).*)", re.MULTILINE
-)
-# How torch, CUDA, ROCm and NCCL report a device that has failed. Running out of its memory is not among them.
-DEVICE_ERROR = re.compile(
-    r"AcceleratorError|(?:CUDA|HIP)(?: driver| unknown| runtime)? (?:error|failure)|CUDA driver initialization failed"
-    r"|UnhandledCudaError|CU(?:BLAS|DNN)_STATUS_|ECC error|No (?:CUDA|HIP) GPUs|GPU is lost|fallen off the bus",
-    re.IGNORECASE,
-)
 # Failure kinds, for metrics. Every other reason counts as a crash.
 KINDS = {
     "OutOfMemory": "oom",
@@ -117,15 +106,15 @@ def _exited(pod: Pod, end: ContainerExit) -> FailureCause:
             self_reported=kind != STOPPED,
         )
     # Without a failure record, as after a failed import, the kubelet passes on the end of the log.
-    exceptions = EXCEPTION.findall(end.message) if end.code in PYTHON_FAILED else []
-    quoted = f": {exceptions[-1][:SHOWN].strip().rstrip('.')}" if exceptions else ""
+    printed = symptoms.printed_error(end.code, end.message) if end.code in symptoms.PYTHON_FAILED else ""
+    quoted = f": {symptoms.first_line(printed)[:SHOWN].rstrip('.')}" if printed else ""
     message = f"{pod.replica} ended with exit code {end.code}{quoted}"
     return FailureCause("ExitCode", message, victim=end.code == ABORTED)
 
 
 def has_device_error(pod: Pod) -> bool:
     """Return True if the pod's processes ended with an error of their accelerator."""
-    return pod.end is not None and DEVICE_ERROR.search(pod.end.message) is not None
+    return pod.end is not None and symptoms.shows_broken_device(pod.end.message)
 
 
 def _deleted(pod: Pod) -> FailureCause:

@@ -12,7 +12,14 @@ from paceline_core.lifecycle import restart_policy
 from paceline_core.manifest import results_policy
 from paceline_core.reporting import metric_series
 from paceline_core.status import BriefFinding, Verdict
-from paceline_operator.decisions import checkpoint_condition, goodput, gpu_condition, results_condition, resumption
+from paceline_operator.decisions import (
+    checkpoint_condition,
+    goodput,
+    gpu_condition,
+    health_condition,
+    results_condition,
+    resumption,
+)
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
 from paceline_operator.decisions.goodput import Ledger, Stage
@@ -35,6 +42,7 @@ CONDITIONS = (
     checkpoint_condition.TYPE,  # Only with spec.checkpoint.
     gpu_condition.TYPE,  # Only while it holds.
     MEMORY_GROWING,  # Only while it holds.
+    health_condition.TYPE,  # Only while it holds.
     results_policy.CONDITION,  # Only with spec.results.
     "Suspended",
     "Succeeded",
@@ -90,6 +98,8 @@ def status(
         facts[gpu_condition.TYPE] = unused
     if growing := _memory_growing(decision.state, progress, before):
         facts[MEMORY_GROWING] = growing
+    if unhealthy := health_condition.decide(progress, before):
+        facts[health_condition.TYPE] = unhealthy
     if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
         facts[results_policy.CONDITION] = results
     is_measured = not _is_unmeasured(decision.state, current, progress)

@@ -16,10 +16,11 @@ from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause, Location, names
 from paceline_core.diagnosis.goodput import Loss
+from paceline_core.diagnosis.health import MESSAGE_LENGTH, HealthReason, HealthWarning
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures import launcher_hints
 from paceline_core.failures.states import Explanation
-from paceline_core.reporting import finiteness, shortfalls
+from paceline_core.reporting import shortfalls
 from paceline_core.reporting.number_ranges import numbers
 from paceline_core.status import (
     BriefFinding,
@@ -32,6 +33,7 @@ from paceline_core.status import (
     TransferStatus,
     Verdict,
     WorkerStatus,
+    health_warnings,
 )
 from paceline_operator.decisions.goodput import PRODUCTIVE, TimeSpent
 from paceline_operator.decisions.observe import Pod
@@ -87,7 +89,9 @@ class TrainingProgress:
     memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank. Older trainers report none.
     has_workers: bool = True  # At least one has joined.
     launcher_warning: LauncherWarning | None = None
+    health: tuple[HealthWarning, ...] = ()
     # These are set only with the launcher Command.
+    start: str | None = None
     ranks: int | None = None
     pod_of_rank: Mapping[int, int] = field(default_factory=dict)
 
@@ -131,6 +135,7 @@ class TrainingProgress:
             done=frozenset(w.worker for w in workers if w.done and not is_command),
             lost={w.worker: w.lost.incarnation for w in workers if w.lost and w.lost.seconds >= LOST_SECONDS},
             stall=_text(stall.message, STALL_LENGTH) or None,
+            start=status.start and _text(status.start, STALL_LENGTH),
             hung=_ranks(stall.hung, len(workers)),
             explanation=found and Explanation(_text(found.cause, STALL_LENGTH), _text(found.message, STALL_LENGTH)),
             memory={w.worker: w.memory for w in workers if w.memory},
@@ -157,6 +162,7 @@ class TrainingProgress:
             step=None if report.ranks == 0 else step,
             ranks=report.ranks,
             launcher_warning=_launcher_warning(report),
+            health=_health(report),
             straggler=_straggler(report.verdict) if report.verdict else None,
             # A finding with a cause of a newer release is left out.
             findings=tuple(_finding(f) for f in report.findings[:FINDINGS] if _cause(f.cause) and 0 <= f.cost <= 1),
@@ -188,19 +194,27 @@ def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointStatus | None:
 
 
 def caveats(pods: Sequence[Pod]) -> list[str]:
-    """Return what the control server reported about non-finite values, the launcher, skipped updates and saves."""
+    """Return what the control server reported about the training's health, the launcher, skipped updates and saves."""
     data = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     summary = Summary.from_json(data) if isinstance(data, dict) else Summary()
-    loss = summary.loss_not_finite
-    messages = []
-    if loss and loss.worker is not None and loss.value in NOT_FINITE:
-        messages.append(finiteness.of_loss(loss.worker, loss.step, loss.value))
-    if summary.weights_not_finite is not None:
-        messages.append(finiteness.of_weights(_text(summary.weights_not_finite, NAME_LENGTH)))
+    messages = [warning.message for warning in _health(summary)]
     if warning := _launcher_warning(summary):
         messages.append(warning.message)
     saves = _checkpoint(summary.checkpoint) or CheckpointStatus()
     return messages + shortfalls.describe(summary.skipped_updates, saves.failed, saves.error)
+
+
+def _health(report: Status | Summary) -> tuple[HealthWarning, ...]:
+    """Return the warnings with bounded texts. One with a reason of a newer release is left out."""
+    loss = report.loss_not_finite
+    valid_loss = loss if loss and loss.worker is not None and loss.value in NOT_FINITE else None
+    weights = report.weights_not_finite and _text(report.weights_not_finite, NAME_LENGTH)
+    messages = {each.reason: each.message for each in health_warnings(report.health, valid_loss, weights)}
+    return tuple(
+        HealthWarning(each, _text(messages[each], MESSAGE_LENGTH))
+        for each in map(str, HealthReason)
+        if each in messages
+    )
 
 
 def _launcher_warning(report: Status | Summary) -> LauncherWarning | None:

@@ -31,7 +31,8 @@ def _state() -> dict[str, Schema]:
         type=_of(
             "string",
             "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
-            "GpuUnused and MemoryGrowing (only while true), ResultsSaved (only with spec.results), Suspended, "
+            "GpuUnused, MemoryGrowing and Unhealthy (only while true), ResultsSaved (only with spec.results), "
+            "Suspended, "
             "Succeeded, Failed, Finished or Stalled (only once failed).",
         ),
         status=_of("string", "True, False or Unknown."),

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paceline_core.manifest import results_policy
-from paceline_operator.decisions import checkpoint_condition, gpu_condition, images, status
+from paceline_operator.decisions import checkpoint_condition, gpu_condition, health_condition, images, status
 from paceline_operator.decisions.current_phase import STALLED
 
 Object = Mapping[str, Any]
@@ -39,6 +39,9 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Warning", gpu_condition.REASON, unused
     if (growing := _condition(after, status.MEMORY_GROWING)) and not _condition(before, status.MEMORY_GROWING):
         yield "Warning", growing["reason"], growing["message"]
+    unhealthy = _condition(after, health_condition.TYPE)
+    if unhealthy and unhealthy["reason"] != _condition(before, health_condition.TYPE).get("reason"):
+        yield "Warning", unhealthy["reason"], unhealthy["message"]
     results = _condition(after, results_policy.CONDITION)
     is_new = results.get("reason") != _condition(before, results_policy.CONDITION).get("reason")
     if results and results["status"] != "True" and is_new:

@@ -127,6 +127,7 @@ def _headline(snapshot: Snapshot, facts: Facts, result: Result) -> list[str]:
     seconds = result.duration_seconds
     after = "" if seconds is None else f" after {formatting.duration(seconds)}"
     sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
+    sentences += formatting.health(facts.status) if facts.status else []
     if restarts := result.full_restarts:
         sentences.append(_restart_note(restarts))
     found = formatting.diagnosis_of(facts.status, past=True) if facts.status else []
@@ -137,7 +138,6 @@ def _headline(snapshot: Snapshot, facts: Facts, result: Result) -> list[str]:
     elif facts.steps.rounds and not (found or result.failure):
         sentences.append(formatting.nobody(facts.strategy, len(facts.steps.workers), facts.steps.rounds, past=True))
     if facts.status:
-        sentences += formatting.not_finite(facts.status.loss_not_finite, facts.status.weights_not_finite)
         sentences += facts.status.shortfalls
         sentences += [quarantine.message for quarantine in facts.status.quarantined]
     return [formatting.sentence(text) for text in sentences]
@@ -154,11 +154,9 @@ def _restart_note(restarts: Sequence[Restart]) -> str:
 def _tone(snapshot: Snapshot, facts: Facts) -> str:
     tone = TONES.get(snapshot.phase, "plain")
     status = facts.status
-    has_non_finite = status is not None and bool(
-        status.loss_not_finite or status.weights_not_finite or status.quarantined
-    )
+    is_unhealthy = status is not None and bool(status.health_warnings or status.quarantined)
     is_slow = facts.named is not None or bool(status and status.overall_findings)
-    return "warn" if tone == "good" and (is_slow or has_non_finite) else tone
+    return "warn" if tone == "good" and (is_slow or is_unhealthy) else tone
 
 
 def _tiles(facts: Facts) -> list[tuple[str, str]]:

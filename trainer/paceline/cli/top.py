@@ -108,8 +108,11 @@ def _workers(status: Status, ended: bool, options: Options, width: int, rows: in
     if status.version:
         yield Text(_progress(status, ended))
         yield from _findings(status, ended)
-    non_finite = formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
-    for line in (*non_finite, *status.shortfalls, *(quarantine.message for quarantine in status.quarantined)):
+    for line in (
+        *formatting.health(status),
+        *status.shortfalls,
+        *(quarantine.message for quarantine in status.quarantined),
+    ):
         yield Text(line, style="bold yellow")
     if any(w.rejected for w in status.workers):
         yield Text(formatting.rejections(status))

@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Annotated, NamedTuple
 
 from paceline_core import lazy_bounds as bounds
+from paceline_core.diagnosis.health import WeightChecks
 from paceline_core.diagnosis.memory import MemoryStatus
 
 WARM_UP_STEPS = 2  # A process's first steps include its start-up, so the analysis leaves them out.
@@ -112,6 +113,7 @@ class WorkerFacts:
     # Sentences about its use of a device, which need no timing.
     notes: Annotated[tuple[str, ...], bounds.Meta(max_length=8)] = ()
     memory: MemoryStatus | None = None
+    weights: WeightChecks | None = None
     is_observed: bool = False  # By `paceline observe`, which has no settings that change a training.
     is_missing: bool = False  # It has reported nothing.
 

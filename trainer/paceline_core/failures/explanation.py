@@ -5,6 +5,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from paceline_core.diagnosis import memory
+from paceline_core.diagnosis.memory import MemoryStatus
+from paceline_core.failures import parting, symptoms
 from paceline_core.failures.hangs import Waits, grouped, minority
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Explanation, FailureCause, Idle, ProcessEnd
@@ -80,10 +82,12 @@ class _Job:
             if 0 < (end.code or 0) <= 128
             else FailureCause.SIGNAL
         )
+        if not first.report and (meaning := symptoms.meaning(end)):
+            text += f": {meaning}"
         is_killed = end.lost_loader or (end.code in KILLED and not end.error)
         if end.lacked or (is_killed and first.memory and first.memory.growing(on_device=False)):
             cause = FailureCause.OUT_OF_MEMORY
-            text += f": {memory.after_kill(first.memory, end.lacked == 'device')}"
+            text += f": {_lack_of_memory(first.memory, end)}"
         elif is_killed and first.memory is not None:
             text += f", possibly for lack of memory: {memory.after_kill(first.memory)}"
         if first.rank is not None and same[1:]:
@@ -109,7 +113,7 @@ class _Job:
         text = (
             f"{_names(waits.finished)} ended{self._context(waits.finished, '')}, while {self._waiters(waits.waiting)}"
         )
-        text += "; every worker must make the same number of steps and collectives"
+        text += f"; every worker must make the same number of steps and collectives{self._parting()}"
         if 2 * len(waits.finished) > len(self._workers):
             return self._blaming(FailureCause.MISMATCH, text, left)
         return self._blaming(FailureCause.EXIT, text, waits.finished)
@@ -147,7 +151,10 @@ class _Job:
             known.append(failed[0].report or f"{_names(failed)} lost a peer or timed out{self._where(failed)}")
         if seconds := [position.seconds for position in waits.positions.values() if position.seconds]:
             why = "all of them wait" if len(waits.waiting) == len(waits.positions) else "they may be busy or waiting"
-            known.append(f"no worker has made progress for {min(seconds):.0f} s")
+            places = {(position.call, position.line) for position in waits.positions.values()}
+            call, line = places.pop() if len(places) == 1 and waits.is_complete else ("", "")
+            where = f", and all stand at {line}" + (f" in {call}" if call else "") if line else ""
+            known.append(f"no worker has made progress for {min(seconds):.0f} s{where}")
             known.append(f"cannot tell whether one hangs, because {why}")
         unseen = [each for each in self._workers if each.position is None and not each.has_finished]
         if unseen and not (failed and failed[0].report):
@@ -166,7 +173,13 @@ class _Job:
 
     def _differ(self, clauses: Sequence[str], culprits: Sequence[Process]) -> Explanation:
         text = f"{', '.join(clauses[:-1][: LISTED - 1])}, while {clauses[-1]}"
-        return self._blaming(FailureCause.MISMATCH, f"{text}; collectives that differ cannot make progress", culprits)
+        return self._blaming(
+            FailureCause.MISMATCH, f"{text}; collectives that differ cannot make progress{self._parting()}", culprits
+        )
+
+    def _parting(self) -> str:
+        clause = parting.describe(self._workers)
+        return f"; {clause}" if clause else ""
 
     def _waiters(self, workers: Collection[Process]) -> str:
         places = {(at.call, at.line) for at in map(self._waits.positions.__getitem__, workers)}
@@ -199,6 +212,26 @@ class _Job:
         victims = {each for each in self._workers if not each.has_finished} - {*culprits, *unclear}
         line = line or (first.position or Idle(0)).line
         return Explanation(cause, text, _ranks(culprits), _ranks(victims), _nodes(culprits), first.step, line or None)
+
+
+def _lack_of_memory(status: MemoryStatus | None, end: ProcessEnd) -> str:
+    """Return the clause about a process that has run out of memory, with the allocator's sizes if they are known."""
+    on_device = end.lacked == symptoms.DEVICE
+    if end.device_memory is None:
+        return memory.after_kill(status, on_device)
+    asked, in_use, reserved = end.device_memory
+    text = f"it asked for {_size(asked)} of GPU memory, with {_size(in_use)} in use and {_size(reserved)} reserved"
+    if status is not None and status.growing(on_device):
+        return f"{text}; {memory.after_kill(status, on_device)}"
+    if reserved - in_use >= asked:
+        return f"{text}, so the reserve is fragmented; set PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+    if status is not None and status.is_device_level:
+        return f"{text}; {memory.after_kill(status, on_device)}"
+    return f"{text}; use smaller batches, or keep fewer tensors from earlier steps"
+
+
+def _size(count: int) -> str:
+    return f"{count / (1 << 30):,.2f} GiB" if count >= 1 << 30 else f"{count / (1 << 20):,.1f} MiB"
 
 
 def _signature(process: Process) -> object:

@@ -4,7 +4,7 @@ import signal
 from dataclasses import dataclass
 
 from paceline_core.diagnosis.memory import MemoryStatus
-from paceline_core.failures.states import Idle, ProcessEnd, Traffic
+from paceline_core.failures.states import ForwardCalls, Idle, ProcessEnd, Traffic
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,6 +39,11 @@ class Process:
     def traffic(self) -> Traffic:
         """Return what is known of its collectives."""
         return (self.idle and self.idle.traffic) or (self.end and self.end.traffic) or Traffic({})
+
+    @property
+    def forward_calls(self) -> tuple[ForwardCalls, ...]:
+        """Return what is known of its calls of the model."""
+        return self.traffic.forward_calls
 
     @property
     def position(self) -> Idle | None:

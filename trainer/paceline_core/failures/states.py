@@ -10,6 +10,7 @@ from paceline_core import lazy_bounds as bounds
 
 MAX_GROUPS = 256
 MAX_RECENT = 32
+MAX_CALL_SITES = 16
 TEXT_LENGTH = 200
 
 
@@ -22,6 +23,7 @@ class FailureCause(StrEnum):
     EXIT = auto()  # Without an exception.
     HANG = auto()
     MISMATCH = auto()  # Of the workers' collectives.
+    NOT_STARTED = auto()  # The ranks, or their launchers, have never all met.
     UNKNOWN = auto()
 
 
@@ -33,6 +35,15 @@ class Collective(NamedTuple):
     operation: bounds.Text
 
 
+class ForwardCalls(NamedTuple):
+    """The calls that one line has made of a model whose passes communicate, such as a DDP model."""
+
+    line: bounds.Text
+    calls: bounds.Count
+    without_backward: bounds.Count  # Calls with gradients that were followed by another call instead.
+    step: bounds.Count  # The steps before the latest of those, or else before the latest call.
+
+
 @dataclass(frozen=True)
 class Traffic:
     """The collectives of one worker. A group has the same key on all of its members."""
@@ -41,6 +52,7 @@ class Traffic:
     # Only the flight recorder knows the rest: the groups with unfinished collectives, and "" for messages to peers.
     unfinished: Annotated[tuple[bounds.Text, ...], bounds.Meta(max_length=MAX_GROUPS + 1)] | None = None
     recent: Annotated[tuple[Collective, ...], bounds.Meta(max_length=MAX_RECENT)] = ()
+    forward_calls: Annotated[tuple[ForwardCalls, ...], bounds.Meta(max_length=MAX_CALL_SITES)] = ()
 
 
 @dataclass(frozen=True)
@@ -53,6 +65,14 @@ class Idle:
     call: str = ""
     is_silent: bool = False
     traffic: Traffic | None = None
+
+
+class DeviceMemory(NamedTuple):
+    """The bytes of torch's allocator when it could not serve a request. `reserved` includes `in_use`."""
+
+    asked: bounds.LongCount
+    in_use: bounds.LongCount
+    reserved: bounds.LongCount
 
 
 @dataclass(frozen=True)
@@ -69,6 +89,8 @@ class ProcessEnd:
     lost_loader: bool = False  # A process of its DataLoader was killed.
     traffic: Traffic | None = None
     untested_torch: bounds.Text = ""  # Its version of torch, if that is newer than the tested ones.
+    symptom: bounds.Text = ""  # The name of its error's row in `symptoms`.
+    device_memory: DeviceMemory | None = None
 
 
 @dataclass(frozen=True)

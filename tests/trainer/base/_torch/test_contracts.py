@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from paceline.base._torch import (
     autograd,
     compat,
+    ddp,
     introspection,
     optimizer_hooks,
     process_groups,
@@ -22,7 +23,7 @@ from paceline.base._torch import (
     tensors,
 )
 from paceline.diagnosis._torch import collective_waits, flight_recorder, known_frames, thread_stacks
-from paceline.training._torch import ddp, grad_scaler
+from paceline.training._torch import grad_scaler
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline_core import versions
 from paceline_core.errors import UsageError

@@ -7,9 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from paceline.base._torch import autograd, compat, module_hooks, optimizer_hooks, process_groups
+from paceline.base._torch import autograd, compat, ddp, module_hooks, optimizer_hooks, process_groups
 from paceline.diagnosis._torch import collective_waits, entry_points, flight_recorder, known_frames, thread_stacks
-from paceline.training._torch import ddp
 
 
 @pytest.fixture(autouse=True)

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.sharding import local
 
 GLOO = "gloo"
@@ -160,9 +161,19 @@ def memory_peak_and_room(device: torch.device) -> tuple[int, int]:
 
 
 def allocator_retries(device: torch.device) -> int:
-    """Return how often the allocator has had to free its cache to find memory."""
+    """Return how often the allocator has had to free its cache, and then found the memory."""
     statistics = getattr(module(device), "memory_stats", None) if has_streams(device) else None
-    return int(statistics(device).get("num_alloc_retries", 0)) if statistics else 0
+    counts = statistics(device) if statistics else {}
+    return int(counts.get("num_alloc_retries", 0)) - int(counts.get("num_ooms", 0))
+
+
+@fail_safe("unused devices")
+def used_and_visible(device: torch.device) -> tuple[int, int]:
+    """Return on how many accelerators of this type torch holds memory, and how many it sees; zeros on a CPU."""
+    if not has_streams(device):
+        return 0, 0
+    visible = module(device).device_count()
+    return sum(module(device).memory_reserved(index) > 0 for index in range(visible)), visible
 
 
 def leaves_tf32_unused(device: torch.device) -> bool:

@@ -13,6 +13,8 @@ from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, NoReturn
 
+CALLERS = "paceline_callers"  # The attribute of a SystemExit with the file, line and function of each caller.
+
 
 class Exits:
     """A record of how the script ends."""
@@ -46,8 +48,19 @@ class Exits:
             self._exit(status)
         except SystemExit as error:
             if threading.current_thread() is threading.main_thread():  # In another thread, it ends only that thread.
+                vars(error)[CALLERS] = [_position(*each) for each in traceback.walk_stack(sys._getframe(1))]
                 self._last = error if _code(error) else None  # It keeps the script's variables alive.
             raise
+
+
+def calls_of(error: BaseException) -> list[tuple[str, int, str]]:
+    """Return an error's frames, outermost first. The traceback of an uncaught SystemExit lacks those of its callers."""
+    callers: list[tuple[str, int, str]] = vars(error).get(CALLERS, [])
+    return callers[::-1] or [_position(*each) for each in traceback.walk_tb(error.__traceback__)]
+
+
+def _position(frame: FrameType, line: int) -> tuple[str, int, str]:
+    return frame.f_code.co_filename, line, frame.f_code.co_name
 
 
 def _code(error: SystemExit) -> int:

@@ -113,6 +113,13 @@ def is_on_device(backends: str) -> bool:
     return any(name in backends for name in ON_DEVICE)
 
 
+def has_group_on_device() -> bool:
+    """Return True if any of the script's process groups runs its collectives on a device."""
+    with suppress(KeyError, RuntimeError, ValueError):  # One has just been destroyed.
+        return any(is_on_device(str(dist.get_backend_config(group))) for group in groups())
+    return False
+
+
 def groups() -> list[Any]:
     """Return this process's groups."""
     return list(getattr(compat.find(GROUPS), "pg_map", ()))

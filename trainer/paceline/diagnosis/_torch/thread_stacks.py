@@ -1,13 +1,15 @@
 """Read the stacks of this process's threads, and recognize the frames in which a script waits for other workers."""
 
 import gc
+import os
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import accumulate, chain, repeat, takewhile
 from operator import attrgetter, call, methodcaller
 from pathlib import PurePath
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any
 
 Frame = tuple[str, int, str]  # File, line and function.
@@ -25,6 +27,16 @@ COLLECTIVES = (
 LIBRARY = re.compile(
     r"-packages/|/torch/(_|(autograd|cuda|distributed|nn|optim|utils)/)|/lib(64)?/python3|^<(?!string>)|/bin/[^/.]+$"
 )
+# The files and functions in which a launcher stays while its ranks run.
+LAUNCHERS = (
+    ("torch/distributed/run.py", ("<module>", "main", "run")),
+    ("torch/distributed/launcher/api.py", ("launch_agent",)),
+    ("torch/multiprocessing/spawn.py", ("start_processes", "join")),
+    ("accelerate/commands/launch.py", ("launch_command",)),
+    ("deepspeed/launcher/runner.py", ("main",)),
+    ("deepspeed/launcher/launch.py", ("main",)),
+)
+RENDEZVOUS = ("_rendezvous", "get_rendezvous_handler")  # The second connects to the store of the c10d backend.
 PACKAGE = f"{PurePath(__file__).parents[2]}/"
 AWAITS_BATCH = "_try_get_data"
 # The names under which users know these functions of torch.
@@ -79,6 +91,25 @@ def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
     return next(iter(lines), ""), next(iter(calls), "")
 
 
+def calling_line() -> str:
+    """Return the innermost line of the user's code in this thread, or "" if there is none."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not _is_users(frame.f_code.co_filename):
+        frame = frame.f_back
+    return "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)[-80:]}:{frame.f_lineno}"
+
+
+def arguments_of(thread: int, function: str, names: Sequence[str]) -> list[object]:
+    """Return these variables of the innermost call of a function in which a thread is blocked, or none if it is not."""
+    innermost = map(methodcaller("get", thread), map(call, [sys._current_frames]))
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    for frame in _list_atomically(frames):
+        if frame.f_code.co_name == function and is_collective(frame.f_code.co_filename):
+            return [frame.f_locals.get(name) for name in names]
+    return []
+
+
+@lru_cache(maxsize=1024)
 def _is_users(file: str) -> bool:
     return file.startswith(f"{PACKAGE}examples/") or not (LIBRARY.search(file) or file.startswith(PACKAGE))
 
@@ -86,6 +117,16 @@ def _is_users(file: str) -> bool:
 def is_collective(file: str) -> bool:
     """Return True if a thread that is blocked in this file waits for a collective."""
     return file.endswith(COLLECTIVES)
+
+
+def is_in_launcher(frames: Sequence[Frame]) -> bool:
+    """Return True for the stack of a process that starts ranks, as torchrun and torch.multiprocessing.spawn do."""
+    return any(file.endswith(name) and function in names for file, _, function in frames for name, names in LAUNCHERS)
+
+
+def is_in_rendezvous(frames: Sequence[Frame]) -> bool:
+    """Return True for the stack of a launcher that waits for the other nodes."""
+    return any(function in RENDEZVOUS for _, _, function in frames)
 
 
 def is_in_torch(file: str) -> bool:

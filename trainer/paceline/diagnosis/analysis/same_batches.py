@@ -1,13 +1,11 @@
-"""Warn if all workers give their models the same inputs step after step."""
-
-from paceline.base.terminal import script_warnings
+"""Notice if all workers give their models the same inputs step after step."""
 
 STEPS = 20  # Steps with identical inputs. Each process samples this many.
 MIN_BATCHES = 5  # Distinct inputs among them. With a constant input, such as a whole graph, the targets may differ.
 MAX_OPEN = 1000  # Steps that not all workers have reported yet.
 SAME_BATCHES = (
-    "all workers have trained on the same batches for %d steps, so more workers add nothing; read the data through "
-    "paceline.shard() or a DistributedSampler, or seed the sampling with the worker's rank"
+    f"all workers have trained on the same batches for {STEPS} steps, so more workers add nothing; read the data "
+    "through paceline.shard() or a DistributedSampler, or seed the sampling with the worker's rank"
 )
 
 
@@ -20,17 +18,16 @@ class SameBatches:
         self._common: list[int] = []
         self._is_over = world_size < 2
 
-    def add(self, worker: int, step: int, checksum: int | None) -> None:
-        """Record a step, whose checksum is None unless it was sampled. Warns at most once."""
+    def add(self, worker: int, step: int, checksum: int | None) -> bool:
+        """Record a step, whose checksum is None unless it was sampled. Return True once if the batches are equal."""
         if self._is_over or checksum is None:
-            return
+            return False
         first, workers = self._open.setdefault(step, (checksum, set()))
         workers.add(worker)
         self._is_over = checksum != first or len(self._open) > MAX_OPEN
         if self._is_over or len(workers) < self._world_size:
-            return
+            return False
         del self._open[step]
         self._common.append(checksum)
         self._is_over = len(self._common) == STEPS
-        if self._is_over and len(set(self._common)) >= MIN_BATCHES:
-            script_warnings.warn(SAME_BATCHES, STEPS)
+        return self._is_over and len(set(self._common)) >= MIN_BATCHES

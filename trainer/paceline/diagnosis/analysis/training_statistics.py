@@ -6,15 +6,13 @@ import time
 from collections.abc import Mapping, Sequence, Set
 from typing import Protocol
 
-from paceline.base.terminal import script_warnings
 from paceline.diagnosis.analysis.diagnosis import Diagnosis
 from paceline.diagnosis.analysis.job import Job
-from paceline.diagnosis.analysis.same_batches import SameBatches
-from paceline.diagnosis.analysis.same_loss import STEPS, SameLoss
 from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.analysis.step_matching import AverageMatching, LockstepMatching, MatchedStep, Roster
 from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
 from paceline.diagnosis.analysis.time_accounting import TimeAccounting
+from paceline.diagnosis.analysis.training_health import TrainingHealth
 from paceline.diagnosis.analysis.worker_memory import WorkerMemory
 from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, new_workers
 from paceline.diagnosis.records.reported_step import ReportedStep
@@ -29,7 +27,6 @@ from paceline_core.status import Status, WorkerStatus
 ACCOUNT_SECONDS = 1.0  # The interval between updates of the findings and goodput.
 ACCOUNT_WORKERS = 2000  # Accounting visits every worker, so with more than these its interval grows in proportion.
 COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that updates need.
-SAME_LOSS = "all workers have reported the same loss for %d steps: do they all read the same data? see paceline.shard"
 
 
 class History(Protocol):
@@ -67,8 +64,7 @@ class TrainingStatistics:
         self.diagnosis = Diagnosis(job.world_size, self._knobs, instruments)
         self._export_due = False  # The findings' metrics are updated outside the lock, by the next report.
         self._advice = StrategyAdvice(job.mode, self._knobs)
-        self._same_loss = SameLoss(job.world_size)
-        self._same_batches = SameBatches(job.world_size)
+        self._health = TrainingHealth(job.world_size, instruments)
         self._memory = WorkerMemory(instruments)
         self.updated = 0.0  # When the last update was made (time.monotonic).
         self.stepped = 0.0  # When a worker last reported a step.
@@ -155,13 +151,9 @@ class TrainingStatistics:
             self._metrics.set(metrics.LAST_SEEN, time.time(), str(worker))
             if facts is not None:
                 self._memory.add(worker, facts)
-            if facts is not None and facts.repeats_batches:
-                self._same_loss.stop()
+            self._health.add(worker, rows, facts)
             for row in rows:
                 self._metrics.observe(metrics.TRAINING_LATENCY, row.latency)
-                if self._same_loss.add(worker, row.step, row.loss):
-                    script_warnings.warn(SAME_LOSS, STEPS)
-                self._same_batches.add(worker, row.step, row.inputs)
             matched = self._matching.add(worker, rows)
             if rows:
                 self._steps_arrived(worker, matched)
@@ -180,7 +172,7 @@ class TrainingStatistics:
     def gathered(self) -> None:
         """Record a completed collective call."""
         with self._lock:
-            self._same_loss.averaged()
+            self._health.same_loss.averaged()
 
     def end(self) -> None:
         """Close the time accounting, when the training is over."""
@@ -196,6 +188,7 @@ class TrainingStatistics:
             status.version = self.version
             status.applied_updates = self.applied_updates
             status.skipped_updates = self.skipped_updates
+            status.health = self._health.warnings
             recent_lags = self.lags.recent.copy()
             all_lags = self.lags.whole.copy()
             status.goodput = self._time.goodput.status()

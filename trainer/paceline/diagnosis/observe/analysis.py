@@ -12,13 +12,18 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from paceline.base import json_text
+from paceline.base.terminal import standard_streams
+from paceline.base.terminal.text import printable_lines
 from paceline.diagnosis.observe import ends, outcome, publisher, rank_logs
-from paceline.diagnosis.observe.attempt import ANALYSIS, Attempt, result_of, say
+from paceline.diagnosis.observe.attempt import ANALYSIS, LONGEST, Attempt, result_of, say
 from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence, of_ranks
 from paceline.diagnosis.observe.settings import SIGNALS, Settings
+from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
+from paceline_core.failures.states import Explanation, FailureCause
 from paceline_core.result import Result
 
 # The intervals between reads, in an attempt's first minute and later.
@@ -49,10 +54,15 @@ class Analysis:
         self._ends: dict[str, CommandEnd] = {}
         self._early_until = 0.0
         self._publish_at = 0.0
+        self._start_files = StartFiles(self._folder, settings.observer)
+        self._start = StartNotes(settings.stall_seconds, time.monotonic())
+        self._starting: list[StartRecord] = []
+        self._starts_at = 0.0
 
     def poll(self, now: float, is_ending: bool = False) -> float:
         """Handle what the ranks have written, and return the seconds until the next call. Raises OSError."""
         self._follow_restart(now)
+        self._follow_start(now, is_ending)
         if self._attempt is None:
             return EARLY_PERIOD
         period = EARLY_PERIOD if now < self._early_until else PERIOD
@@ -78,7 +88,7 @@ class Analysis:
             time.sleep(min(pause, EARLY_PERIOD))
         if attempt is None or attempt.job is None:
             return self._finish_without_analysis(own)
-        conclusion = attempt.conclude(self._commands())
+        conclusion = attempt.conclude(self._commands(), evidence(self._starting))
         if self._trained is not None and not (exit_code or attempt.has_steps):
             attempt.finish(conclusion, None)
             return self._trained.finish(conclusion, exit_code)  # The last program has only evaluated.
@@ -94,7 +104,11 @@ class Analysis:
             return None
         time.sleep(EARLY_PERIOD)  # Another observer may be writing the result.
         commands = self._commands()
-        conclusion = attempt.conclude(commands) if attempt else outcome.conclude({}, {}, commands)
+        starting = evidence(self._starting)
+        stall = Explanation(FailureCause.NOT_STARTED, self._start.note) if self._start.note else None
+        conclusion = (
+            attempt.conclude(commands, starting) if attempt else outcome.conclude({}, {}, commands, stall, starting)
+        )
         if publisher.amend(self._folder, conclusion) or attempt is not None:
             return None
         result = result_of(self._settings, 0, self._started, conclusion, own.exit_code)
@@ -114,6 +128,27 @@ class Analysis:
             for name, end in self._ends.items()
             if attempt is None or name in members or end.ranks.keys() - attempt.observers.keys()
         }
+
+    def _follow_start(self, now: float, is_ending: bool) -> None:
+        """Read the positions of the processes that have yet to train, and tell of a start that takes long."""
+        attempt = self._attempt
+        training = {} if attempt is None or attempt.is_over else attempt.observers
+        if attempt is not None and len(training) >= attempt.world_size:
+            self._starting = []
+            return
+        if now < self._starts_at and not is_ending:
+            return
+        began = time.thread_time()
+        records = self._start_files.read(now)
+        self._starts_at = now + REST_FACTOR * (time.thread_time() - began)
+        self._starting = [record for record in records if record.rank not in training]
+        if is_ending or (attempt is not None and not of_ranks(self._starting)):
+            return
+        before = self._start.note
+        if (text := self._start.update(self._starting, now, training)) and self._start_files.leads():
+            standard_streams.say(f"paceline: {printable_lines(text, LONGEST)}")
+        if attempt is None and self._start.note != before and self._start_files.leads():
+            publisher.note_start(self._folder, self._start.note)
 
     def _follow_restart(self, now: float) -> None:
         for number in rank_logs.attempts(self._folder)[-NEWEST_ATTEMPTS:]:

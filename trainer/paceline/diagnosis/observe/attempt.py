@@ -3,7 +3,7 @@
 import shlex
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from paceline.diagnosis.reports import code_profile
 from paceline.diagnosis.reports.sources.run_folders import OBSERVED, RESULT, STATUS
 from paceline.diagnosis.stalls import stacks
 from paceline_core.errors import SpecError
+from paceline_core.failures.starts import Starting
 from paceline_core.reporting.number_ranges import worker_names
 from paceline_core.result import Result
 from paceline_core.status import Status
@@ -83,11 +84,16 @@ class Attempt:
         finished = {rank for rank, end in self.job.ended.items() if not end.code}
         return all(self.observers[rank] in commands for rank in self._readers.keys() - finished)
 
-    def conclude(self, commands: Mapping[str, CommandEnd]) -> Conclusion:
+    def conclude(self, commands: Mapping[str, CommandEnd], starting: Sequence[Starting] = ()) -> Conclusion:
         """Return the outcome and its explanation, as far as this observer knows the ranks."""
         if self.job is None:
-            return outcome.conclude({}, self.observers, commands)
-        return self.job.conclude(time.monotonic(), self.observers, commands)
+            return outcome.conclude({}, self.observers, commands, None, starting)
+        return self.job.conclude(time.monotonic(), self.observers, commands, starting)
+
+    @property
+    def is_over(self) -> bool:
+        """Return True if all ranks that this observer analyzes have ended."""
+        return self.job is not None and self.job.ended.keys() >= self.observers.keys()
 
     @property
     def has_steps(self) -> bool:

@@ -32,6 +32,7 @@ class CommandEnd(msgspec.Struct):
     signal: int = 0  # That the observer has received.
     node: Text = ""
     ranks: dict[Count, ProcessEnd] = {}
+    rendezvous: ProcessEnd | None = None  # The end of a launcher that has failed to meet the other nodes.
 
     @property
     def is_interrupted(self) -> bool:
@@ -53,17 +54,19 @@ def of_command(settings: Settings, exit_code: int, received: int) -> CommandEnd:
     notes = read_notes(settings) if exit_code else []
     latest = next((each.restart for each in reversed(notes) if each.restart), "")
     # A rank may have started a Python process that failed earlier, and a launcher has no rank of its own.
-    codes = {each.rank: each.end for each in notes if each.restart is None}
-    ranks = {each.rank: each.end for each in notes if each.restart == latest and (latest or not codes)}
+    codes = {each.rank: each.end for each in notes if each.restart is None and each.rank is not None}
+    own = (each for each in notes if each.restart == latest and (latest or not codes))
+    ranks = {each.rank: each.end for each in own if each.rank is not None}
+    rendezvous = next((each.end for each in notes if each.rank is None), None)
     for rank, end in codes.items():
         ranks[rank] = merged(ranks.get(rank), end)
-    return CommandEnd(exit_code, received, settings.node or platform.node(), ranks)
+    return CommandEnd(exit_code, received, settings.node or platform.node(), ranks, rendezvous)
 
 
 def merged(own: ProcessEnd | None, seen: ProcessEnd) -> ProcessEnd:
     """Combine a process's own account of its end with its parent's. It may be stopped while it exits."""
     if own is None or not (own.error or seen.is_stopped):
-        return seen
+        return own if own is not None and own.code == seen.code else seen  # Only its own has the line of sys.exit().
     return own if own.error or own.code == 0 else replace(own, is_stopped=True)
 
 

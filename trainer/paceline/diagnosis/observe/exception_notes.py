@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
+from paceline.base._torch import exit_code
 from paceline.base.files import private_writing
+from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.records.encoding import json_line
@@ -26,7 +28,7 @@ STOP_SECONDS = 5  # A rank that ends this long after the first one on its machin
 class Note:
     """The end of one rank, according to itself or to its launcher."""
 
-    rank: bounds.Count
+    rank: bounds.Count | None  # None for a launcher that has failed by itself.
     end: ProcessEnd
     restart: str | None = None  # torchrun's count of restarts. It is None in a launcher's note.
     # These can hold secrets, and are kept only if the settings say that the note is private.
@@ -46,7 +48,12 @@ def note(error: BaseException, settings: Settings, rank: int | None = None) -> N
 
 
 def _notes(error: Any, own_rank: int | None) -> Iterator[Note]:
-    if not type(error).__module__.startswith(("torch.distributed.elastic", "torch.multiprocessing")):
+    frames = exit_code.calls_of(error)
+    if own_rank is None and thread_stacks.is_in_rendezvous(frames) and thread_stacks.is_in_launcher(frames):
+        yield Note(None, failure.end_of(error))
+    elif not type(error).__module__.startswith(("torch.distributed.elastic", "torch.multiprocessing")):
+        if own_rank is None and thread_stacks.is_in_launcher(frames):
+            return
         if own_rank is None:
             own_rank = int(os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0")
         yield Note(own_rank, failure.end_of(error), os.environ.get("TORCHELASTIC_RESTART_COUNT", ""))

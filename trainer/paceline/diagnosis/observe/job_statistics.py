@@ -1,7 +1,7 @@
 """Feed the ranks' records to the statistics that `paceline run` uses, and say which ranks are missing or hang."""
 
 import statistics
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 
 from paceline.diagnosis.analysis.job import Job
@@ -18,9 +18,11 @@ from paceline.diagnosis.stalls.verdict import Stall
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core import versions
+from paceline_core.diagnosis import health
 from paceline_core.failures import stalls
 from paceline_core.failures.explanation import with_untested_torch
 from paceline_core.failures.process import Process
+from paceline_core.failures.starts import Starting
 from paceline_core.failures.states import ProcessEnd
 from paceline_core.reporting.number_ranges import worker_names
 from paceline_core.status import Status
@@ -28,6 +30,7 @@ from paceline_core.status import Status
 SILENT_SECONDS = 60.0  # The others are analyzed without a rank that has written nothing for this long.
 QUIET_SECONDS = 10.0  # A rank writes several records in this time, and one that fails has exited after it.
 MIN_QUIET_SECONDS = 3.0  # More than the time between two records.
+ABORT_SECONDS = 90.0  # NCCL's watchdog may wait a minute for its dump before it ends the process.
 MISSING = (
     "there are no measurements of {missing}, so this covers {present} of {size} ranks, and waiting for the others "
     "counts as communication; if they run on other machines, give all the same --run-dir on a shared file system"
@@ -55,7 +58,10 @@ class JobStatistics:
         self._last_heard: dict[int, float] = {}  # The same for all ranks.
         self._idle_at: dict[int, float] = {}
         self._nodes: dict[int, str | None] = {}
+        self._uses_nccl = False
         self._untested_torch = ""  # A rank that is killed cannot name it in its end.
+        self._stalled_steps: dict[int, int] = {}  # By rank, while there is a stall.
+        self._stalled_at = 0.0  # When it was last confirmed.
         self._is_silent = False  # No log grows.
         self.history = StepHistory(job.world_size)
         self.measured = TrainingStatistics(job, self.metrics, self, self.history, log or StepLog(None))
@@ -88,7 +94,7 @@ class JobStatistics:
         if record.is_last:
             self.ended[rank] = record.end or ProcessEnd(0)
             del self._heard[rank]
-            if record.end is None:
+            if record.end is None or not record.end.code:
                 self.idle.pop(rank, None)
         elif record.idle is not None:
             self.idle[rank] = record.idle.sanitized()
@@ -98,9 +104,13 @@ class JobStatistics:
             self._nodes[rank] = record.facts.node
         if record.software is not None and versions.is_newer_than_tested(record.software[2]):
             self._untested_torch = record.software[2]
+        if record.software is not None:
+            self._uses_nccl = "nccl" in record.software[1]
         if record.samples is not None:
             self.measured.diagnosis.add_samples(rank, record.samples.samples())
         facts = None if record.facts is None else replace(record.facts, is_observed=True)
+        if facts is not None and self._job.world_size > 1:  # Each of the processes side by side may have its own GPU.
+            facts = replace(facts, notes=tuple(note for note in facts.notes if not health.is_about_unused_gpus(note)))
         self.measured.report(rank, record.steps, {}, facts)
         for _ in () if self._job.is_ring else record.steps:  # Each step of an independent process is an update.
             self.measured.applied(self.measured.version + 1, {rank: 0}, None)
@@ -111,7 +121,7 @@ class JobStatistics:
             each.worker: Process(
                 each.worker,
                 self._nodes.get(each.worker),
-                each.step if each.step or each.worker in self.ended else None,
+                self._stalled_steps.get(each.worker, each.step) if each.step or each.worker in self.ended else None,
                 reports[each.worker].position() if each.worker in reports else None,
                 self.ended.get(each.worker),
                 each.memory,
@@ -144,24 +154,50 @@ class JobStatistics:
         return rank in self.idle and bool(self.idle[rank].waiting)
 
     def find_stall(self, now: float, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> None:
-        """Update `stall`. One that has been found stands until a rank makes progress again."""
+        """Update `stall`. One that has been found stands until all of its ranks have made progress for a while.
+
+        When NCCL's watchdog aborts a collective, a rank may run on for some steps before it is ended.
+        """
         self._is_silent = now - max(self._heard.values(), default=now) > SILENT_SECONDS
         reports = self.reports(observers, commands)
         has_failure = any(end.code for end in self.ended.values()) or any(each.exit_code for each in commands.values())
         if self.stall is not None and has_failure:
             return
+        before = self.stall
         self.stall = None
+        self._stalled_steps, steps_before = {}, self._stalled_steps
         running = {rank for rank in self._heard if observers.get(rank) not in commands}
         if reports and reports.keys() >= running - self.left_out:
             limit = max(self._stall_seconds, stalls.STEPS * statistics.median(self.measured.step_seconds() or [0.0]))
             workers = outcome.with_ends(self.processes(reports), observers, commands)
             self.stall = verdict.find(list(workers.values()), reports, limit, is_at_rest=True)
+        if self.stall is not None:
+            self._stalled_at = now
+            self._stalled_steps = {rank: each.step for rank, each in self.measured.workers.items()}
+        elif before is not None and self._may_be_aborted(before, reports, now):
+            self.stall = before
+            self._stalled_steps = steps_before
 
-    def conclude(self, now: float, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> Conclusion:
+    def _may_be_aborted(self, stall: Stall, reports: Mapping[int, IdleReport], now: float) -> bool:
+        """Return True if the ranks of a stall have not shown that they train together again."""
+        if not self._job.is_ring or self.ended.keys() >= stall.reports.keys():
+            return False
+        is_still = any(rank in reports and reports[rank].seconds >= old.seconds for rank, old in stall.reports.items())
+        return is_still or (self._uses_nccl and now < self._stalled_at + ABORT_SECONDS)
+
+    def conclude(
+        self,
+        now: float,
+        observers: Mapping[int, str],
+        commands: Mapping[str, CommandEnd],
+        starting: Sequence[Starting] = (),
+    ) -> Conclusion:
         """Return the outcome and its explanation. `observers` are those of the ranks that have a log."""
         self.find_stall(now, observers, commands)
         stall = self.stall.explanation if self.stall else None
-        result, found = outcome.conclude(self.processes(self.reports(observers, commands)), observers, commands, stall)
+        result, found = outcome.conclude(
+            self.processes(self.reports(observers, commands)), observers, commands, stall, starting
+        )
         if found is not None:
             found = replace(found, message=with_untested_torch(found.message, self._untested_torch))
         return Conclusion(result, found)

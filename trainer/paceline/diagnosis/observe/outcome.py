@@ -2,14 +2,18 @@
 
 import signal
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from paceline.diagnosis.observe.ends import CommandEnd, merged
+from paceline_core.failures import starts, symptoms
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
+from paceline_core.failures.starts import Starting
 from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
+
+STILL_SECONDS = 3.0
 
 
 class Conclusion(NamedTuple):
@@ -24,19 +28,44 @@ def conclude(
     observers: Mapping[int, str],
     commands: Mapping[str, CommandEnd],
     stall: Explanation | None = None,
+    starting: Sequence[Starting] = (),
 ) -> Conclusion:
-    """Return the outcome. `observers` are those of the ranks that have a log."""
-    processes = sorted(with_ends(ranks, observers, commands).values(), key=_order)
+    """Return the outcome. `observers` are those of the ranks that have a log, and `starting` the other processes."""
+    with_positions = _with_positions(with_ends(ranks, observers, commands), starting, observers)
+    processes = sorted(with_positions.values(), key=_order)
     failed = [each for each in processes if each.has_failed]
     if any(each.is_interrupted for each in commands.values()) and all(each.may_be_victim for each in failed):
         return Conclusion("Interrupted", stall)
     codes = [each.exit_code for each in commands.values() if each.exit_code]
     if not (failed or codes):
         return Conclusion("Succeeded")
+    if all(each.may_be_victim for each in failed) and (why := _why_not_started(starting, observers, commands)):
+        return Conclusion("Failed", Explanation(FailureCause.NOT_STARTED, why))
     found = explain(processes, stall if stall and stall.cause in (FailureCause.HANG, FailureCause.MISMATCH) else None)
     if found.cause == FailureCause.UNKNOWN and not failed:
         found = replace(found, message=f"the command exited with code {codes[0]}; {found.message}")
     return Conclusion("Failed", found)
+
+
+def _why_not_started(starting: Sequence[Starting], logged: Collection[int], commands: Mapping[str, CommandEnd]) -> str:
+    """Return the message if the ranks or their launchers have never all met, or else ""."""
+    launcher = next((each.rendezvous for each in commands.values() if each.rendezvous), None)
+    if launcher is not None and not logged:
+        advice = symptoms.meaning(launcher) or starts.CHECK_NODES
+        return f"no rank has started, because the launcher's rendezvous failed with {launcher.error}: {advice}"
+    return starts.who_is_missing(starting, logged) or ""
+
+
+def _with_positions(
+    processes: Mapping[int, Process], starting: Sequence[Starting], logged: Collection[int]
+) -> dict[int, Process]:
+    """Add where the ranks without a log have stood last, if they have stood there for a while."""
+    known = dict(processes)
+    for each in starting:
+        if each.rank is not None and each.rank not in logged and each.position.seconds >= STILL_SECONDS:
+            process = processes.get(each.rank, Process(each.rank, each.node or None))
+            known[each.rank] = replace(process, step=0, idle=each.position)
+    return known
 
 
 def with_ends(

@@ -75,6 +75,13 @@ def reset(root: Path) -> None:
     _write(root / OBSERVED, FORMAT)
 
 
+def note_start(root: Path, note: str | None) -> None:
+    """Show a note about the start in a run folder that has no analysis yet. Raises OSError."""
+    with suppress(SpecError):
+        if ObservedRun.of(root).folder == root:
+            _write(root / OBSERVED, FORMAT | {"notices": [note] if note else []})
+
+
 def amend(root: Path, conclusion: Conclusion) -> bool:
     """Correct a result that was written before a later failure. Return False if no rank was measured."""
     with suppress(SpecError, ValueError):

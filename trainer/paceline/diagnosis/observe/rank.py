@@ -20,11 +20,12 @@ import torch.distributed as dist
 from paceline.base._torch import device as devices
 from paceline.base._torch.exit_code import Exits
 from paceline.base.terminal import script_warnings
-from paceline.diagnosis._torch import flight_recorder, thread_stacks
+from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis.observe import rank_logs
 from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogName, LogWriter, Record
 from paceline.diagnosis.observe.settings import VARIABLE, Settings
-from paceline.diagnosis.probe import failure
+from paceline.diagnosis.observe.start_watch import StartWatch
+from paceline.diagnosis.probe import failure, forward_calls
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.probe import Probe
@@ -33,10 +34,10 @@ from paceline.diagnosis.probe.step_record import StepRecords
 from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.diagnosis.stalls import own_stacks
-from paceline.diagnosis.stalls.idle_watch import IdleWatch, thread_to_show
+from paceline.diagnosis.stalls.idle_watch import IdleWatch, read_traffic, thread_to_show
 from paceline_core import versions
-from paceline_core.diagnosis import samples
-from paceline_core.failures.states import ProcessEnd
+from paceline_core.diagnosis import health, samples
+from paceline_core.failures.states import ProcessEnd, Traffic
 
 # The longest waits of the training thread for the folder: when torch is imported, and at exit.
 START_SECONDS = 0.5
@@ -70,10 +71,13 @@ class ObservedRank:
         self._queues_until = 0.0
         self._is_ending = threading.Event()
         self._failure: ProcessEnd | None = None
+        self._start = StartWatch(self._settings, self._node, self._others_train)
+        atexit.register(self._end_start)
         self.observe_ddp = ScriptHooks(self._probe, self).observe_ddp
 
     def started(self, model: TrainedModel, observer: Observer) -> Waiting:
         """Start the log."""
+        self._start.stop()
         in_group = dist.is_available() and dist.is_initialized()
         rank, world_size = (dist.get_rank(), dist.get_world_size()) if in_group else (0, 1)
         if world_size > 1:
@@ -113,6 +117,13 @@ class ObservedRank:
     def _list_attempts(self) -> None:
         with suppress(OSError):  # Writing then fails too, with a warning.
             self._previous_attempt = max(rank_logs.attempts(self._folder), default=0)
+
+    def _others_train(self) -> bool:
+        return max(rank_logs.attempts(self._folder), default=0) > self._previous_attempt
+
+    def _end_start(self) -> None:
+        if getattr(sys, "last_value", None) is None:  # The last position of a process that fails stays.
+            self._start.stop(START_SECONDS)
 
     def _write(self, name: LogName, training_thread: int) -> None:
         try:
@@ -154,6 +165,8 @@ class ObservedRank:
     def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
         steps, _ = self._reporter.take(everything=True)
         facts, sampled = self._reporter.take_details(is_last)
+        if facts is not None and self.rank is None:
+            facts = replace(facts, notes=(*facts.notes, *_note_unused_gpus(self._observer.device)))
         other_work = self._optimizer_calls, self._observer.clock.last_evaluation
         thread = thread_to_show(training_thread)
         _, idle = watch.poll(thread, True, other_work)
@@ -164,12 +177,22 @@ class ObservedRank:
         if is_last:
             end = self._failure
             if end is not None and end.is_victim:
-                end = replace(end, traffic=flight_recorder.read())
+                end = replace(end, traffic=read_traffic())
+            elif end is None and (calls := forward_calls.of_process().read()):  # The others may wait for this rank.
+                end = ProcessEnd(0, traffic=Traffic({}, forward_calls=calls))
             yield Record(is_last=True, end=end)
 
     def _end(self, writer: threading.Thread, exits: Exits) -> None:
         with suppress(Exception):  # The error's __str__ may fail.
             if (error := getattr(sys, "last_value", None) or exits.failed()) is not None:
                 self._failure = failure.end_of(error)
+        if self._failure is None or not (self._failure.is_victim or self._failure.symptom):
+            self._probe.weights.script_ended()  # Otherwise its device may be blocked, full or broken.
         self._is_ending.set()
         writer.join(EXIT_SECONDS)
+
+
+def _note_unused_gpus(device: torch.device) -> list[str]:
+    """Return the note for a process without other ranks, if it leaves visible GPUs unused."""
+    used, visible = devices.used_and_visible(device) or (0, 0)
+    return [health.UNUSED_GPUS.format(used=used, visible=visible)] if 0 < used < visible else []

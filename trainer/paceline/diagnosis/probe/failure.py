@@ -9,33 +9,22 @@ import traceback
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from paceline.base import json_text
+from paceline.base._torch import exit_code
 from paceline.diagnosis._torch import thread_stacks
 from paceline_core import versions
 from paceline_core.errors import PeerLost
+from paceline_core.failures import symptoms
 from paceline_core.failures.states import TEXT_LENGTH, ProcessEnd
 
 # The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON. In a
 # pod with more than three containers it then also cuts the end, so the fields that decide a restart come first.
 KEPT_BYTES = 4096
 TEXT_LIMIT = 3000  # characters
-# Some gloo errors contain "pair closure" but not the library's name.
-LIBRARIES = ("gloo", "nccl", "pair closure", "direct sum")
-BROKEN = (
-    "connection closed by peer",
-    "connection reset by peer",
-    "connection abort",
-    "broken pipe",
-    "no route to host",
-    "network is unreachable",
-    "remote process exited",
-    "aborted",
-)
-TOO_LATE = ("timed out", "timing out", "timeout")
-STORE_ERRORS = ("DistStoreError", "DistNetworkError")
 
 
 def describe(error: BaseException) -> dict[str, str | bool]:
@@ -44,7 +33,7 @@ def describe(error: BaseException) -> dict[str, str | bool]:
     end = end_of(error)
     return {
         "kind": type(error).__name__,
-        "victim": isinstance(_behind(error), PeerLost) or broken_ring(error),
+        "victim": isinstance(_behind(error), PeerLost) or (broken_ring(error) and not end.lacked),
         "line": end.line,
         "lacked": end.lacked,
         **({"untested_torch": end.untested_torch} if end.untested_torch else {}),
@@ -56,35 +45,29 @@ def describe(error: BaseException) -> dict[str, str | bool]:
 def end_of(error: BaseException) -> ProcessEnd:
     """Return the end of a process that dies of this error, without the error's text, which can hold secrets."""
     error = _behind(error)
-    calls = traceback.walk_tb(error.__traceback__)
-    frames = [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in calls]
+    frames = exit_code.calls_of(error)
     if isinstance(error, SyntaxError) and error.filename and error.lineno:
         frames.append((error.filename, error.lineno, ""))
     line, call = thread_stacks.line_and_call(frames[::-1])
     untested = _untested_torch()
     if isinstance(error, SystemExit):
         return ProcessEnd(error.code if isinstance(error.code, int) else 1, line=line, untested_torch=untested)
-    kind = type(error).__name__
-    text = f"{error} {error.__cause__}"
-    missed_peer = (kind in STORE_ERRORS and "EADDRINUSE" not in text) or "monitoredBarrier" in text
-    is_victim = missed_peer or broken_ring(error) or broken_ring(error.__cause__ or error.__context__ or error)
-    lacks_host = isinstance(error, MemoryError) or "can't allocate memory" in text
-    lacks_device = kind == "OutOfMemoryError" or "error: out of memory" in text
-    lacked = "host" if lacks_host else "device" if lacks_device else ""
-    lost_loader = "is killed by signal: Killed" in text
-    return ProcessEnd(
-        1, kind[:TEXT_LENGTH], line, call, is_victim, lacked=lacked, lost_loader=lost_loader, untested_torch=untested
-    )
+    end = symptoms.of_error(1, type(error).__name__, f"{error} {error.__cause__ or ''}")
+    lacked = symptoms.HOST if isinstance(error, MemoryError) else end.lacked
+    # Only torch's own errors make a victim, also where the script has raised another while it handled one.
+    lost_peer = any(broken_ring(each) for each in (error, error.__cause__ or error.__context__) if each)
+    is_victim = (lost_peer or end.symptom == symptoms.MISSED_PEER.name) and not lacked
+    return replace(end, line=line, call=call, is_victim=is_victim, lacked=lacked, untested_torch=untested)
 
 
 def broken_ring(error: BaseException) -> bool:
     """Return True if torch.distributed lost a peer or timed out. It has no exception type for this."""
-    return _of_a_library(error, (*BROKEN, *TOO_LATE))
+    return _shows(error, symptoms.LOST_PEER) or too_late(error)
 
 
 def too_late(error: BaseException) -> bool:
     """Return True if torch.distributed timed out waiting for a peer."""
-    return _of_a_library(error, TOO_LATE)
+    return _shows(error, symptoms.TIMED_OUT)
 
 
 def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> None:
@@ -133,6 +116,21 @@ def write(error: BaseException, path: str | None, more: Mapping[str, Any] | None
         error.add_note(f"the failure file could not be written: {problem}")
 
 
+def write_exit(error: SystemExit, path: str | None, more: Mapping[str, Any] | None = None) -> None:
+    """Record the line of a sys.exit() with a code, unless a failure is recorded. The parent reports the code itself."""
+    if path is not None:
+        with suppress(OSError):
+            if not (Path(path).is_file() and Path(path).stat().st_size):
+                Path(path).write_text(json_text.dumps({**(more or {}), "line": end_of(error).line}))
+
+
+def read_exit(path: Path) -> dict[str, str]:
+    """Return the line that `write_exit` has recorded, as a field of a failure record, or no field."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return {"line": str(json.loads(path.read_text())["line"])}
+    return {}
+
+
 def write_fields(fields: Mapping[str, Any], path: str) -> None:
     """Write the failure file with these fields, which include those that `read` needs. Raises OSError."""
     Path(path).write_text(_fitting(fields))
@@ -165,11 +163,9 @@ def _behind(error: BaseException) -> BaseException:
     return error.__context__ if isinstance(error, SystemExit) and error.__context__ is not None else error
 
 
-def _of_a_library(error: BaseException, words: tuple[str, ...]) -> bool:
+def _shows(error: BaseException, symptom: symptoms.Symptom) -> bool:
     cause = _behind(error)
-    text = str(cause).lower()
-    matches = any(name in text for name in LIBRARIES) and any(word in text for word in words)
-    return isinstance(cause, RuntimeError) and matches
+    return isinstance(cause, RuntimeError) and symptom.matches(str(cause))
 
 
 def _fitting(described: Mapping[str, Any]) -> str:

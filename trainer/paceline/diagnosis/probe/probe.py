@@ -26,6 +26,7 @@ from paceline.diagnosis.probe.stack_sampler import StackSampler
 from paceline.diagnosis.probe.step_load import StepLoad
 from paceline.diagnosis.probe.step_rows import StepExporter, StepReports
 from paceline.diagnosis.probe.timed_loaders import TimedLoaders
+from paceline.diagnosis.probe.weight_samples import WeightSamples
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.measurements import WorkerFacts
 
@@ -50,6 +51,7 @@ class Probe:
     after_step: Sequence[Callable[[int], None]] = ()  # The training thread calls these with each step's number.
     samples_norm: bool = False  # The gradient norm costs a pass over the gradients.
     total_correction: TotalCorrection = field(default_factory=TotalCorrection)
+    weights: WeightSamples = field(default_factory=WeightSamples)
 
     @classmethod
     def on(cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool) -> Self:
@@ -107,7 +109,9 @@ class Probe:
             backward_passes=max(map(len, passes), default=1),
             exchanges=1 if self.clock.reduces_in_backward else exchanges,
         )
-        return replace(self.machine.read(device), script=script, notes=self._notes(device) or (), memory=memory.status)
+        notes = self._notes(device) or ()
+        facts = replace(self.machine.read(device), script=script, notes=notes, memory=memory.status)
+        return replace(facts, weights=self.weights.take())
 
     @fail_safe("the use of the device")
     def _notes(self, device: torch.device) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.optimizer_hooks import on_any_step
 from paceline.base.parameters import trained_parameters
 from paceline.diagnosis._torch import collective_waits, entry_points
+from paceline.diagnosis.probe import forward_calls
 from paceline.diagnosis.probe.collective_waits import CollectiveWaits
 from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
 from paceline.diagnosis.probe.phase_hooks import Observer
@@ -66,7 +67,8 @@ class ScriptHooks:
         self._device = torch.device("cpu")
         self._has_started = False
         self._passes: TimedPasses | None = None
-        self._calls = OptimizerCalls(is_alone=True)
+        self._is_alone = True
+        self._calls = OptimizerCalls(self._is_alone)
         self._counts = False  # The running call of an optimizer ends a step.
         self._starts_late = False
         self._first_module: Callable[[], torch.nn.Module | None] = lambda: None
@@ -83,6 +85,7 @@ class ScriptHooks:
     def observe_ddp(self, wrapper: DistributedDataParallel) -> None:
         """Measure a DDP model's steps and waits."""
         parameters = list(reduced_parameters(wrapper).values())
+        self._probe.weights.add_replica(wrapper, parameters)
         if not self._has_started:
             self.start(TrainedModel(wrapper.module, parameters, wrapper))
         elif dist.get_world_size(wrapper.process_group) == dist.get_world_size():
@@ -94,12 +97,12 @@ class ScriptHooks:
         """Start measuring in the calling thread."""
         probe = self._probe
         self._process = os.getpid()
-        self._calls = OptimizerCalls(
-            is_alone=not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1
-        )
+        self._is_alone = not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1
+        self._calls = OptimizerCalls(self._is_alone)
         self._calls.share(model.parameters, model.module)
         self._clock.follow_thread()
         module = torch.nn.Module() if model.module is None else model.module
+        probe.weights.add_model(module)
         # An offloaded optimizer holds copies on the CPU, so the model's own device counts too.
         candidates = [each.device for each in (*model.parameters[:1], *islice(module.parameters(), 1))]
         self._device = max(candidates, key=devices.has_streams, default=self._device)
@@ -153,6 +156,7 @@ class ScriptHooks:
         if self._counts and not autograd.is_in_backward():
             self._clock.follow_thread()
         self._listener.step_begins(optimizer, self._counts)
+        self._probe.weights.step_begins(optimizer, may_sample=self._counts and not autograd.is_in_backward())
         if self._clock.is_training_thread() and self._clock.phase not in ("data", "backward"):
             self._passes.is_updating = True
             self._clock.enter("apply")
@@ -171,9 +175,16 @@ class ScriptHooks:
             machine.has_untimed_waits = self.waits.untimed_steps >= BLIND_STEPS
             machine.sends_to_peers = self.waits.sending_steps >= BLIND_STEPS
             self._probe.count_samples(self._probe.loaders.samples)
+            self._count_step(self.waits)
             self._listener.step_ended()
         elif self._clock.phase == "apply":
             self._clock.enter("other")
+
+    def _count_step(self, waits: CollectiveWaits) -> None:
+        forward_calls.of_process().steps += 1
+        weights = self._probe.weights
+        weights.step_ended()
+        weights.silent_steps = 0 if self._is_alone or waits.has_communicated else weights.silent_steps + 1
 
     def _is_measured(self) -> bool:
         """Return False in a forked process, which inherits the hooks, and while a graph is captured."""

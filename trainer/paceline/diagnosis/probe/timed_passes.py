@@ -10,6 +10,7 @@ from paceline.base._torch import autograd
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis._torch import entry_points
 from paceline.diagnosis._torch.entry_points import AfterCall
+from paceline.diagnosis.probe import forward_calls
 from paceline.diagnosis.probe.collective_waits import CollectiveWaits
 from paceline.diagnosis.probe.phase_hooks import Observer
 from paceline.diagnosis.probe.wait_time import Waiting
@@ -29,6 +30,7 @@ class TimedPasses:
         self._waiting = waiting
         self._waits = waits
         self._calls = 0
+        self._forward_calls = forward_calls.of_process()
         self._trainable: dict[tuple[int, type], bool] = {}
         self._cached_at = 0.0
         self._awaits_nested = False
@@ -42,6 +44,7 @@ class TimedPasses:
             return None
         if clock.phase in ("data", "backward"):  # It is a transform, or activations are recomputed.
             return _skip_layers
+        self._forward_calls.forward_called(arguments[0])
         if not torch.is_grad_enabled():
             clock.evaluation_called()
             return _skip_layers
@@ -76,6 +79,7 @@ class TimedPasses:
             return self._nested_ended
         if not clock.is_training_thread() or clock.phase == "data":
             return None
+        self._forward_calls.backward_called()
         resumes_forward = clock.phase == "forward" and not accumulates
         self._observer.read_precision(arguments[0])
         clock.forward_called()  # A compiled function hides its models.

@@ -11,9 +11,8 @@ from paceline_core import modes
 from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.attribution import MIN_ROUNDS
 from paceline_core.diagnosis.findings import Finding, names
-from paceline_core.reporting import finiteness
 from paceline_core.spec import TrainingSpec
-from paceline_core.status import GoodputStatus, LossNotFinite, Status, Verdict, WorkerStatus
+from paceline_core.status import GoodputStatus, Status, Verdict, WorkerStatus
 
 ESTIMATE_CAVEAT = (
     "These estimates count accepted batches and assume unchanged step times; workers that share CPUs slow down once "
@@ -116,10 +115,9 @@ def note(worker: WorkerStatus) -> str:
     return ", ".join(state + verdicts + ([f"loss {non_finite.value} at step {non_finite.step}"] if non_finite else []))
 
 
-def not_finite(loss: LossNotFinite | None, weights: str | None) -> list[str]:
-    """Return the messages about a non-finite loss and non-finite weights."""
-    messages = [finiteness.of_loss(loss.worker or 0, loss.step, loss.value)] if loss else []
-    return messages + ([finiteness.of_weights(weights)] if weights else [])
+def health(status: Status) -> list[str]:
+    """Return the messages of the warnings about a training's health."""
+    return [warning.message for warning in status.health_warnings]
 
 
 class Diagnosed(NamedTuple):

@@ -112,11 +112,11 @@ def _headline(status: Status, quiet: float | None) -> list[str]:
         sentences.append("no update yet")
     if status.version and len(sentences) == 1:
         sentences.append(formatting.nobody(status.strategy, len(status.workers), status.rounds))
-    return sentences + status.shortfalls + formatting.not_finite(status.loss_not_finite, status.weights_not_finite)
+    return sentences + status.shortfalls + formatting.health(status)
 
 
 def _tone(status: Status) -> str:
-    if any(w.away or w.state == "lost" for w in status.workers) or status.loss_not_finite or status.weights_not_finite:
+    if any(w.away or w.state == "lost" for w in status.workers) or status.health_warnings:
         return "bad"
     if status.findings or any(w.verdicts for w in status.workers) or status.is_stalled:
         return "warn"

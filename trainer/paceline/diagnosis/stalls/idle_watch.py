@@ -2,9 +2,11 @@
 
 import threading
 import time
+from dataclasses import replace
 
 from paceline.diagnosis._torch import collective_waits, flight_recorder, thread_stacks
 from paceline.diagnosis._torch.code_sites import Owner
+from paceline.diagnosis.probe import forward_calls
 from paceline.diagnosis.probe.loader_samples import LoaderSamples
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.stalls import own_stacks
@@ -46,7 +48,7 @@ class IdleWatch:
             return idle, None
         waiting = own_stacks.is_waiting(frames, has_hidden_waits)
         if has_hidden_waits and idle >= self._traffic_due:
-            self._traffic = flight_recorder.read()
+            self._traffic = read_traffic()
             self._traffic_due = 2 * idle
         if self._clock.is_waiting():  # DDP waits inside backward(), and NCCL on the device.
             waiting = True
@@ -54,11 +56,17 @@ class IdleWatch:
             waiting = False
             sites = [site for site in reversed(self._loaders.stack()) if site.owner is Owner.USER]
             threads[thread] = [(site.file, site.line, site.function) for site in sites] + frames
-        elif not waiting and any(map(collective_waits.is_on_device, collective_waits.groups())):
+        elif not waiting and collective_waits.has_group_on_device():
             waiting = None
         stacks = own_stacks.select(threads, thread)
         still = now - self._moved
         return idle, IdleReport(idle, still, stacks, waiting, has_hidden_waits, traffic=self._traffic, node=self._node)
+
+
+def read_traffic() -> Traffic | None:
+    """Return this process's latest collectives with its calls of the model, or None without a process group."""
+    traffic = flight_recorder.read()
+    return traffic and replace(traffic, forward_calls=forward_calls.of_process().read())
 
 
 def thread_to_show(training_thread: int) -> int:

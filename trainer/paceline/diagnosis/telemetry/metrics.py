@@ -197,6 +197,12 @@ MEMORY_LEFT = Metric(
     "Time until the first worker runs out of memory; present only while steady growth has a warning.",
     ("worker", "part"),
 )
+HEALTH_WARNING = Metric(
+    "paceline_server_health_warning",
+    G,
+    "1 for each warning about the training's health, such as weights that are not finite; absent without one.",
+    ("reason",),
+)
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
 REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients rejected.", ("worker", "reason"))
 PEERS_REJECTED = Metric(
@@ -355,6 +361,7 @@ SERVER = (
     SLOWDOWN,
     LARGEST_MEMORY,
     MEMORY_LEFT,
+    HEALTH_WARNING,
     APPLIED,
     REJECTED,
     PEERS_REJECTED,

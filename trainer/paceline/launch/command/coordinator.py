@@ -81,6 +81,8 @@ class CommandCoordinator:
             with self._lock, suppress(OSError):  # The step log is only informational.
                 if report.problem:
                     self._job.add_problem(pod, report.problem)
+                if report.starting is not None:
+                    self._job.add_starting(pod, report.starting)
                 if report.measured is not None and not self._is_finished:
                     self._job.add(pod, report.measured)
         end = channel.message(header, PodEnd).end

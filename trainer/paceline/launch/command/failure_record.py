@@ -25,7 +25,7 @@ def describe(
     observers = dict.fromkeys(logged, POD)
     failed = [each for each in outcome.with_ends(ranks, observers, {POD: end}).values() if each.has_failed]
     found = of_job or outcome.conclude(ranks, observers, {POD: end}).explanation
-    if not failed or found is None:
+    if found is None or not (failed or found.cause == FailureCause.NOT_STARTED):
         return None
     own = [each for each in failed if not each.may_be_victim]
     # A tool that has started the ranks has a RANK too, so its note is told from theirs by the error.

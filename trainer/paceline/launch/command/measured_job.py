@@ -1,17 +1,20 @@
 """Combine the records of all pods into the statistics of one job, across the restarts of its launcher."""
 
 import time
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from paceline.base.terminal import script_warnings, standard_streams
 from paceline.base.terminal.text import printable, printable_lines
 from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.analysis.step_log import StepLog
-from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe import job_start, outcome
 from paceline.diagnosis.observe.attempt import GRACE_SECONDS, LONGEST
 from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_start import StartNotes
 from paceline.diagnosis.observe.job_statistics import JobStatistics
 from paceline.diagnosis.observe.log_reader import checked
+from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.launch.command.messages import Group, RankRecord
@@ -48,6 +51,8 @@ class MeasuredJob:
         self._apart: LauncherWarning | None = None
         self._warned = set[str]()
         self._began = time.monotonic()
+        self._starting: dict[int, list[StartRecord]] = {}  # By pod.
+        self._start = StartNotes(stalls.MIN_SECONDS, self._began)
         self._since = launch.started
         self.statistics = self._new_statistics(Group(0, launch.world_size), StepLog(None))
 
@@ -79,6 +84,13 @@ class MeasuredJob:
         self._problems.pop(pod, None)
         self.statistics.add(rank, record, time.monotonic())
 
+    def add_starting(self, pod: int, records: Sequence[StartRecord]) -> None:
+        """Record the processes of a pod that have yet to train. Raises ProtocolError."""
+        try:
+            self._starting[pod] = [job_start.checked(record) for record in records]
+        except (ValueError, TypeError) as error:
+            raise ProtocolError("malformed", f"the stacks of a starting process are invalid: {error}") from None
+
     def add_problem(self, pod: int, problem: str) -> None:
         """Record why a pod is not measured."""
         self._problems[pod] = printable(problem, LONGEST)
@@ -97,6 +109,11 @@ class MeasuredJob:
         job.find_stall(now, self._observers(), self.commands)
         if job.stall and job.stall.differs_from(before):
             standard_streams.say(f"paceline: {printable_lines(job.stall.log_text(), LONGEST)}")
+        starting = self._without_log()
+        if self._problems or (self._pods and not job_start.of_ranks(starting)):
+            self._start.note = None
+        elif text := self._start.update(starting, now, self._training()):
+            standard_streams.say(f"paceline: {printable_lines(text, LONGEST)}")
         warning = self._warning()
         for text in (*job.measured.memory_warnings(), *([warning.message] if warning else [])):
             if text not in self._warned:
@@ -115,9 +132,10 @@ class MeasuredJob:
         """Return why the job has failed or makes no progress, or None if it does not."""
         if not any(end.exit_code for end in self.commands.values()):
             return self.statistics.stall.explanation if self.statistics.stall else None
+        starting = job_start.evidence(self._without_log())
         if not self._pods:
-            return outcome.conclude({}, {}, self.commands).explanation
-        return self.statistics.conclude(time.monotonic(), self._observers(), self.commands).explanation
+            return outcome.conclude({}, {}, self.commands, None, starting).explanation
+        return self.statistics.conclude(time.monotonic(), self._observers(), self.commands, starting).explanation
 
     def status(self, is_finished: bool) -> Status:
         """Return the body of /status."""
@@ -132,6 +150,7 @@ class MeasuredJob:
         status.level = str(self._metrics.level)
         status.launcher_warning = self._warning()
         status.explanation = self.explanation()
+        status.start = self._start.note
         if not self._pods:
             status.goodput = None  # The time of a job that is not measured is not lost.
         return status
@@ -142,6 +161,13 @@ class MeasuredJob:
         if self.has_succeeded and not self._pods:
             return LauncherWarning(launcher_hints.NOT_MEASURED, launcher_hints.NO_RANK)
         return self._apart
+
+    def _training(self) -> Collection[int]:
+        return () if self._has_ended() else self._pods.keys()
+
+    def _without_log(self) -> list[StartRecord]:
+        training = self._training()
+        return [each for records in self._starting.values() for each in records if each.rank not in training]
 
     def _observers(self) -> dict[int, str]:
         return {rank: str(pod) for rank, pod in self._pods.items()}

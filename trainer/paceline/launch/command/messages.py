@@ -1,10 +1,17 @@
 """The messages on a pod's `ranks` connection to the coordinator."""
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from paceline.base.transport.messages import Message
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.start_files import StartRecord
 from paceline_core.bounds import Count
 from paceline_core.failures.states import Explanation
+
+MAX_STARTING = 64  # Processes of one pod.
 
 
 class Group(Message, frozen=True):
@@ -24,10 +31,11 @@ class RankRecord(Message, frozen=True):
 
 
 class PodReport(Message, frozen=True):
-    """The payload of REPORT: a record, or why the pod has none. It gets no reply."""
+    """The payload of REPORT: a record, why the pod has none, or its starting processes. It gets no reply."""
 
     measured: RankRecord | None = None
     problem: str = ""
+    starting: Annotated[tuple[StartRecord, ...], Meta(max_length=MAX_STARTING)] | None = None
 
 
 class PodEnd(Message, frozen=True):

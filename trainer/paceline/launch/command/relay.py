@@ -15,12 +15,14 @@ from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind
 from paceline.diagnosis.observe.analysis import EARLY_PERIOD, EARLY_SECONDS, PERIOD
 from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_start import StartFiles
 from paceline.diagnosis.observe.rank_metrics import RankMetrics
 from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
 from paceline.launch.command import process_tree
-from paceline.launch.command.messages import Group, PodEnd, PodReport, RankRecord, Verdict
+from paceline.launch.command.messages import MAX_STARTING, Group, PodEnd, PodReport, RankRecord, Verdict
 from paceline.launch.command.pod_logs import PodLogs
 from paceline.launch.signals import start_without_signals
 from paceline_core.errors import PacelineError, SpecError
@@ -45,6 +47,9 @@ class Relay:
         self.ends: dict[int, ProcessEnd | None] = {}  # Of the latest group's ranks, according to their logs.
         self._launch = launch
         self._logs = PodLogs(settings)
+        self._start_files = StartFiles(Path(settings.folder), settings.observer)
+        self._starting: tuple[StartRecord, ...] = ()
+        self._has_sent_starting = False  # The last list that was sent was not empty.
         self._probe_file = probe_file
         self._metrics = Instruments((), {}, DETAILED)  # Those of the current group are registered in it.
         self._exported: RankMetrics | None = None
@@ -104,6 +109,11 @@ class Relay:
                 self._take(each)
         except (SpecError, OSError) as error:
             self._report_problem(f"some measurements are lost, which does not affect the command: {error}")
+        records = self._start_files.read(time.monotonic())
+        # Only the training thread's stack is sent, which keeps the message small.
+        self._starting = tuple(
+            replace(each, idle=replace(each.idle, stacks=each.idle.stacks[:1])) for each in records[-MAX_STARTING:]
+        )
         if self._group is None and not self._problem and time.monotonic() >= self._search_at:
             self._search_at = time.monotonic() + SEARCH_SECONDS
             self._report_problem(self._why_unmeasured())
@@ -161,6 +171,11 @@ class Relay:
                 self._has_sent_problem = True
             while self._unsent:
                 self._channel.send_json(control_link.header(self._launch, FrameKind.REPORT), self._unsent.popleft())
+            if self._starting or self._has_sent_starting:
+                self._channel.send_json(
+                    control_link.header(self._launch, FrameKind.REPORT), PodReport(starting=self._starting)
+                )
+                self._has_sent_starting = bool(self._starting)
             if end is not None:
                 self._channel.send_json(control_link.header(self._launch, FrameKind.LEAVE), PodEnd(end))
                 self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)

@@ -4,7 +4,7 @@ import shlex
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from rich.console import Group
@@ -256,7 +256,12 @@ def one_line(status: Status) -> str:
 def summary(result: Result) -> list[str]:
     """Return the lines that are printed at the end of a run."""
     when = "in" if result.result == "Succeeded" else "after"
-    lines = [f"{result.result} {when} {result.duration_seconds:.1f} s"]
+    health = [each.message for each in answers.displayable(result.health)]
+    beside = f", with {formatting.counted(len(health), 'warning')} about the training's health" if health else ""
+    lines = [
+        f"{result.result} {when} {result.duration_seconds:.1f} s{beside}",
+        *(f"warning: {each}" for each in health),
+    ]
     if result.account is not None:
         steps = max((worker.step for worker in result.workers), default=0)
         lines += account_text.lines(answers.displayable(result.account), steps, answers.displayable(result.goodput))
@@ -265,10 +270,9 @@ def summary(result: Result) -> list[str]:
         f"{worker}: gradients were not finite in {steps} steps, whose updates were skipped"
         for worker, steps in result.gradients_not_finite.items()
     ]
-    lines += formatting.not_finite(answers.displayable(result.loss_not_finite), result.weights_not_finite)
     lines += shortfalls.describe(result.skipped_updates, result.failed_saves, result.save_error)
     lines += [quarantine.message for quarantine in result.quarantined]
-    lines += [f"warning: {message}" for message in result.warnings]
+    lines += [f"warning: {message}" for message in result.warnings if not _repeats(message, health)]
     if result.strategy is not None and result.explanation is None:
         lines += _findings(result, result.strategy)
     if result.weights_sha256:
@@ -278,6 +282,11 @@ def summary(result: Result) -> list[str]:
     if result.explanation is not None:
         lines.append(f"{result.result}: {result.explanation.message}")
     return lines
+
+
+def _repeats(logged: str, health: Sequence[str]) -> bool:
+    """Return True if a logged warning is an earlier wording of one about the health, whose advice stays the same."""
+    return any(logged.rpartition("; ")[2] == each.rpartition("; ")[2] for each in health)
 
 
 def _findings(result: Result, strategy: str) -> list[str]:

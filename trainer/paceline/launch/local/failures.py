@@ -7,8 +7,9 @@ from typing import Any
 
 from paceline.diagnosis._torch import thread_stacks
 from paceline.launch.local.replica import Replica
-from paceline.launch.local.restarts import LOADER_LOST, killed
+from paceline.launch.local.restarts import killed
 from paceline_core import versions
+from paceline_core.failures import symptoms
 from paceline_core.failures.explanation import explain, with_untested_torch
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Explanation, FailureCause, ProcessEnd
@@ -82,21 +83,11 @@ def _process(replica: Replica, status: Status) -> Process:
         return Process(rank, step=step, end=ProcessEnd(0) if replica.code() == 0 and status.native else None)
     failure = replica.failure()
     kind, message = failure["kind"], " ".join(failure["message"].split())[:REPORT_LENGTH]
-    printed = message.partition(":")[0]  # Without a record, the message is a traceback's last line or the exit code.
-    error = kind or ("" if " " in printed else printed)
+    end = symptoms.of_record(replica.code(), failure, failure.get("output", ""))
     frames = [(file, int(line), name) for file, line, name in PRINTED_FRAME.findall(failure["traceback"])]
-    line, call = thread_stacks.line_and_call(frames[::-1] if error and rank is not None else ())
-    end = ProcessEnd(
-        replica.code(),
-        error,
-        failure.get("line", line) if rank is not None else "",
-        call,
-        is_victim=bool(kind and failure["victim"]) or kind == "WorkerHung",
-        lacked=failure.get("lacked", ""),
-        lost_loader=LOADER_LOST.search(message) is not None,
-        untested_torch=failure.get("untested_torch", ""),
-    )
-    report = f"failed: {kind}: {message}" if kind else f"failed: {message}" if error else message
+    line, call = thread_stacks.line_and_call(frames[::-1] if end.error else ())
+    end = replace(end, line=end.line or line, call=call) if replica.is_worker else replace(end, line="")
+    report = f"failed: {kind}: {message}" if kind else f"failed: {message}" if end.error else message
     memory = worker.memory if worker and not replica.why_killed else None
     return Process(rank, None, step, None, end, memory, f"{replica.name} {report}")
 

@@ -19,6 +19,7 @@ from paceline.launch.local import shadowed_modules
 from paceline.launch.output_lines import PARTIAL_LINE_SECONDS, OutputLines
 from paceline.launch.stopped_processes import command_pid
 from paceline_core.errors import SpecError
+from paceline_core.failures import symptoms
 from paceline_core.failures.explanation import describe_exit
 from paceline_core.lifecycle import restart_policy
 
@@ -28,7 +29,6 @@ SIGNALLED = 128  # A shell exits with this plus the number of the signal that ki
 CHUNK = 64 << 10  # Bytes per read.
 # Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
-RANK_PREFIX = re.compile(r"^(?:\[rank\d+\]: )+", re.MULTILINE)  # torch.distributed adds it to a traceback's lines.
 ShowLine = Callable[[str, str], None]
 
 
@@ -111,17 +111,20 @@ class Replica:
         self._reader.join(seconds)
 
     def failure(self) -> dict[str, Any]:
-        """Return the process's failure record, with the keys kind, message, traceback and victim."""
+        """Return the process's failure record, with the keys kind, message, traceback and victim.
+
+        If the process has written none, `output` has any traceback that it has died with.
+        """
         record = failure.read(self._start.failure)
         if record is None:
             output = self._last_output()
             has_traceback = output.startswith("Traceback ") or UNREADABLE.search(output) is not None
             code = self.code() or 0
-            # With any other exit code, the exception was caught or came from a child process.
-            raised = has_traceback and (code == 1 or code > SIGNALLED)
-            last = output.rpartition("\n")[2] if raised else ""
+            raised = symptoms.first_line(symptoms.printed_error(code, output)) if has_traceback else ""
             aborted = self.code() in (-signal.SIGABRT, restart_policy.ABORTED)
-            record = {"kind": "", "message": last or self._describe_exit(), "traceback": output, "victim": aborted}
+            record = {"kind": "", "message": raised or self._describe_exit(), "traceback": output, "victim": aborted}
+            record |= failure.read_exit(self._start.failure)
+            record["output"] = output if raised else ""
         hint = shadowed_modules.hint(record["message"], self._start.folder, self._start.command)
         return {**record, "message": record["message"] + (f"; {hint}" if hint else "")}
 
@@ -144,7 +147,7 @@ class Replica:
         try:
             with self._start.log.open("rb") as log:
                 log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
-                lines = RANK_PREFIX.sub("", log.read().decode(errors="replace")).splitlines()
+                lines = symptoms.RANK_PREFIX.sub("", log.read().decode(errors="replace")).splitlines()
         except OSError:
             return ""
         starts = [i for i, line in enumerate(lines) if line.startswith("Traceback ")]

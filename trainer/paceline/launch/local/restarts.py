@@ -8,7 +8,6 @@ the manifest sets `backoffLimit`, its errors are retried too, as in a cluster.
 """
 
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -36,6 +35,7 @@ from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folde
 from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.errors import CheckpointDamaged, PacelineError
+from paceline_core.failures import symptoms
 from paceline_core.failures.states import FailureCause
 from paceline_core.lifecycle import restart_policy
 from paceline_core.lifecycle.restart_policy import NEEDS_REPLACEMENT
@@ -47,8 +47,6 @@ UNSEEN_CAUSES = (
     FailureCause.MISMATCH,
     FailureCause.OUT_OF_MEMORY,
 )  # The failed process's own message does not show these.
-# The wording of torch's error.
-LOADER_LOST = re.compile(r"DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)")
 
 
 class RunHistory:
@@ -271,9 +269,12 @@ class RunHistory:
         seconds = self.seconds()
         spent = [*self._spent, (last["seconds"], last["productive"], dict(last["lost"]))]
         lost: dict[str, float] = {}
-        for _, _, attempt_lost in spent:
+        for index, (_, _, attempt_lost) in enumerate(spent):
+            # A later attempt's start and an earlier one's end are part of the restart between them.
+            is_restart: dict[str, bool] = {Loss.STARTUP: index > 0, Loss.SHUTDOWN: index < len(spent) - 1}
             for reason, value in attempt_lost.items():
-                lost[reason] = lost.get(reason, 0.0) + value
+                key = Loss.RESTART if is_restart.get(reason) else reason
+                lost[key] = lost.get(key, 0.0) + value
         # Time before the first reported step or after the last.
         rest = max(0.0, seconds - sum(total for total, _, _ in spent))
         reason = Loss.RESTART if self._spent else Loss.SHUTDOWN
@@ -325,7 +326,7 @@ def killed(replica: Replica) -> bool:
     code = replica.code() or 0
     signalled = code < 0 or SIGNALLED < code < SIGNALLED + signal.NSIG
     failure = replica.failure() if replica.is_worker and code > 0 else {"message": ""}
-    lost = failure.get("killed") or LOADER_LOST.search(failure["message"])
+    lost = failure.get("killed") or symptoms.has_lost_loader(failure["message"])
     return bool(signalled or lost) and not replica.stopped_by_runner
 
 

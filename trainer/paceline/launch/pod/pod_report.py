@@ -76,7 +76,8 @@ class PodReport:
         message = f"{recorded['kind']}: {recorded['message']}" if recorded else f"exited with code {code}"
         replica = next(iter(self._output.tails()))
         details = {"replica": replica, "message": message, "traceback": recorded.get("traceback", "")}
-        return {"failure": details, "victim": recorded.get("victim", False)}
+        more = {name: str(recorded[name]) for name in ("line", "lacked", "untested_torch") if name in recorded}
+        return {"failure": details, "victim": recorded.get("victim", False), "details": more}
 
     def _save_until_exit(self) -> None:
         while True:

@@ -65,6 +65,7 @@ def summary(status: Status) -> dict[str, Any]:
         checkpoint=status.checkpoint,
         loss_not_finite=status.loss_not_finite,
         weights_not_finite=status.weights_not_finite,
+        health=status.health,
         gpu_unused=status.gpu_unused,
         ranks=status.ranks,
         launcher_warning=status.launcher_warning,

@@ -550,11 +550,17 @@ class Training:
         cause = error.__context__ if isinstance(error, SystemExit) and not isinstance(error.code, str) else error
         if cause is not None:
             self._write_failure(self._explain(cause))
+        elif isinstance(error, SystemExit):
+            failure.write_exit(error, self.launch.termination_log, self._last_update())
 
     def _write_failure(self, error: BaseException) -> None:
+        failure.write(error, self.launch.termination_log, self._last_update())
+
+    def _last_update(self) -> dict[str, int]:
+        """Return the field of a failure record with the step, if the worker knows the training's."""
         knobs = self.launch.spec.knobs
         last = self.last_step() if knobs.waits_for_all and knobs.local is None else None  # Each step is an update.
-        failure.write(error, self.launch.termination_log, {"step": last.version} if last else None)
+        return {"step": last.version} if last else {}
 
     def _fail_at_exit(self, error: BaseException, message: str) -> NoReturn:
         self._fail(error)

@@ -183,7 +183,7 @@ class ObservedRun(Run):
         if result is not None:
             return Snapshot(result.result, "; ".join(notices), status, result.goodput, ended=True)
         if status is None:
-            return Snapshot("Starting", "no rank has been measured yet")
+            return Snapshot("Starting", "; ".join(notices) or "no rank has been measured yet")
         written = (latest.folder / STATUS).stat().st_mtime
         if time.time() - written > STALE_SECONDS:
             notices.insert(0, f"not updated since {time.ctime(written)}: the job or its analysis was stopped")

@@ -21,9 +21,10 @@ from paceline.diagnosis.reports.sources import run_folders
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
 from paceline.diagnosis.reports.status_answer import Answer, read_part
 from paceline_core.errors import SpecError, StoreRefused, StoreUnreachable
+from paceline_core.failures import symptoms
 from paceline_core.failures.explanation import explain
 from paceline_core.failures.process import Process
-from paceline_core.failures.states import Explanation, ProcessEnd
+from paceline_core.failures.states import Explanation
 from paceline_core.lifecycle.launch import Role, replicas
 from paceline_core.result import Failure, Result
 from paceline_core.spec import DistributedTraining, TrainingSpec
@@ -49,6 +50,7 @@ class PodRecord(Answer):
     terminated: bool = False  # It was asked to exit, so even the code 0 does not mean that it finished.
     failure: Annotated[Failure | None, PlainValidator(_failure)] = None
     victim: bool = False  # It failed because another process had.
+    details: dict[str, str] = Field(default_factory=dict, max_length=16)  # More fields of its failure record.
 
 
 def is_saved_in(folder: str) -> bool:
@@ -117,8 +119,9 @@ def _explanation(first: PodRecord, status: bytes) -> Explanation:
     except ValueError:  # The control server has left no status.
         stall = None
     replica, message = first.failure.replica, first.failure.message
-    kind = message.partition(":")[0] if ":" in message else ""
-    end = ProcessEnd(first.code or 1, kind, is_victim=first.victim or kind == "WorkerHung")
+    kind, _, text = message.partition(":")
+    record = {"kind": kind, "message": text, "victim": first.victim} if text else {}
+    end = symptoms.of_record(first.code or 1, {**record, **first.details})
     return explain([Process(None, end=end, report=f"{replica}: {message}")], stall)
 
 

@@ -19,7 +19,7 @@ from paceline.diagnosis.probe.wait_time import Waiting
 from paceline.training._torch.gloo_sockets import connections_since, sockets
 from paceline.training.backends.all_reduce.member import RingMember, meet
 from paceline.training.backends.base import Backend, WorkerContext
-from paceline.training.backends.native.final_models import DIFFERENT_MODELS, FinalModels
+from paceline.training.backends.native.final_models import FinalModels
 from paceline.training.backends.native.further_models import FurtherModels
 from paceline.training.backends.native.replicated_model import ReplicatedModel, spans_all_workers
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
@@ -143,7 +143,8 @@ class NativeBackend(Backend):
         elif self.launch.world_size > 1 and member.number > 1 and waits and not waits.has_communicated:
             raise UsageError(TRAINED_ALONE.format(name=self.launch.name, steps=member.number))
         if self.launch.world_size > 1 and (part := self._final.first_difference(self._store)):
-            self._warn_on_one_worker("different-models", DIFFERENT_MODELS % part)
+            self.telemetry.weights.different_part = part
+        self.telemetry.weights.script_ended()
         member.leave()
 
     def _warn_on_one_worker(self, topic: str, message: str) -> None:

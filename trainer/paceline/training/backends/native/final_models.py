@@ -10,10 +10,6 @@ from paceline.training.control.collectives.rendezvous_store import RendezvousSto
 from paceline.training.model.description import is_sharded
 
 MAX_PARTS = 4  # Each part's parameters stay in memory until the script ends.
-DIFFERENT_MODELS = (
-    "the workers ended with different weights in %s. Unless that is intended, as in a pipeline, they trained "
-    "separately: wrap each model in DistributedDataParallel, or all-reduce its gradients"
-)
 
 
 class FinalModels:

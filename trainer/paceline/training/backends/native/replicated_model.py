@@ -6,15 +6,12 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from paceline.base._torch.introspection import is_called_from
+from paceline.base._torch.ddp import lets_replicas_differ
 from paceline.base.parameters import trained_parameters
 from paceline.diagnosis.probe.script_hooks import reduced_parameters
-from paceline.training._torch.ddp import allows_uneven_inputs
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline.training.backends.all_reduce.member import RingMember
 from paceline.training.backends.native.further_models import FurtherModels
-
-PERIODIC_AVERAGING = "PostLocalSGDOptimizer.step"  # With it, the workers' weights differ between two averages.
 
 
 class ReplicatedModel:
@@ -36,12 +33,7 @@ class ReplicatedModel:
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = not set(self.parameters).isdisjoint(trained_parameters(optimizer))
         self._is_updated |= self._optimizers[optimizer]
-        self._should_agree = (
-            self._should_agree
-            and self._wrapper.require_backward_grad_sync
-            and not allows_uneven_inputs(self._wrapper)
-            and not is_called_from(PERIODIC_AVERAGING)
-        )
+        self._should_agree = self._should_agree and not lets_replicas_differ(self._wrapper)
 
     def step_ended(self, member: RingMember) -> None:
         """Report the weights' checksums if they are due."""

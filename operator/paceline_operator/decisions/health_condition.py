@@ -1,0 +1,18 @@
+"""Compute the Unhealthy condition, which exists only while the training has a warning about its health. Pure."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from paceline_operator.decisions.training_answer import TrainingProgress
+
+TYPE = "Unhealthy"
+
+
+def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tuple[bool, str, str] | None:
+    """Return the condition, or None. Without a report it stays, so that it outlives the training's pods."""
+    if progress is None:
+        known = next((each for each in before.get("conditions", ()) if each["type"] == TYPE), None)
+        return None if known is None else (True, known["reason"], known["message"])
+    if not progress.health:
+        return None
+    return True, progress.health[0].reason, ". ".join(warning.message for warning in progress.health)

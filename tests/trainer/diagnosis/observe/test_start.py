@@ -1,0 +1,103 @@
+"""What is said about a job whose ranks have yet to train."""
+
+import sys
+
+import msgspec
+import pytest
+
+from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe.ends import CommandEnd
+from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence
+from paceline.diagnosis.observe.start_files import FOLDER, StartRecord
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core.failures.states import ProcessEnd
+from tests.support.observed_jobs import result, script, start
+
+C10D = "/lib/site-packages/torch/distributed/distributed_c10d.py"
+TIMED_OUT = ProcessEnd(1, "DistStoreError", "train.py:5", "init_process_group", is_victim=True)
+
+
+def at(line: int, rank=None, size=None, stage="alone", call="", seconds=70.0) -> StartRecord:
+    stack = (*([(C10D, 1, call)] if call else []), ("/code/train.py", line, "<module>"))
+    return StartRecord(stage, rank, size, IdleReport(seconds, seconds, (stack,), bool(call)))
+
+
+def joining(rank: int, size: int) -> StartRecord:
+    return at(5, rank, size, "joining", "init_process_group")
+
+
+NOTES = {
+    "world too large": ([joining(0, 4), joining(1, 4)], "2 of 4 ranks have joined the process group: workers 0-1 wait in init_process_group (at train.py:5); workers 2-3 have not started"),
+    "one is late": ([joining(0, 2), at(3, 1, 2)], "1 of 2 ranks have joined the process group: worker-1 is at train.py:3; worker-0 waits in init_process_group (at train.py:5)"),
+    "same rank": ([joining(0, 2), joining(0, 2)], "worker-1 has not started, as far as Paceline can see; several processes have rank 0"),
+    "other sizes": ([joining(0, 2), joining(1, 3)], "the ranks disagree about the world size, from 2 to 3"),
+    "other ports": ([joining(0, 2), joining(1, 2)], "check that all have the same MASTER_ADDR and MASTER_PORT"),
+    "blocked after joining": ([at(8, 0, 2, "joined"), at(9, 1, 2, "joined", "broadcast"), at(1, 1, 2)], "no rank has trained yet: worker-0 is at train.py:8; worker-1 waits in broadcast (at train.py:9)"),
+    "one line": ([at(7, rank, 3, "joined") for rank in range(3)], "no rank has trained yet: workers 0-2 are at train.py:7"),
+    "no launcher": ([at(7)], "the training has not begun: the script is at train.py:7"),
+    "nodes": ([at(1, stage="rendezvous")], "no rank has started, because the launcher waits in its rendezvous for the other nodes"),
+    "no torch": ([], "no rank has started, and no process of the command has imported torch"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", NOTES)
+def test_long_start_gets_one_note(name: str) -> None:
+    records, expected = NOTES[name]
+    notes = StartNotes(300, now=0)
+    logged = notes.update(records, now=80)
+    assert logged.startswith("the job is still starting after 80 s; ")
+    assert expected in logged
+    assert "\n" not in logged
+    assert notes.update(records, now=90) is None
+
+
+def test_start_that_moves_gets_no_note_and_one_that_stalls_gets_the_stacks() -> None:
+    notes = StartNotes(300, now=0)
+    assert notes.update([at(7, 0, 2, seconds=500), at(8, 1, 2, seconds=5), at(1, stage="launcher")], now=600) is None
+    assert 'File "/code/train.py", line 7' in notes.update([at(7, 0, 1, seconds=301)], now=900)
+
+
+def test_files_of_earlier_jobs_and_of_restarted_ranks_are_ignored(tmp_path) -> None:
+    (tmp_path / FOLDER).mkdir(parents=True)
+
+    def write(name: str, record: StartRecord) -> None:
+        (tmp_path / FOLDER / f"{name}.json").write_bytes(msgspec.json.encode(record))
+
+    files = StartFiles(tmp_path, "aaaaaaaa")
+    for name, record in {"bbbbbbbb.1": at(1, 2, 4), "aaaaaaaa.1": at(2, 0, 4), "aaaaaaaa.2": at(3, 1, 4)}.items():
+        write(name, record)
+    (tmp_path / FOLDER / "aaaaaaaa.9.json").write_text("{")
+    assert {record.rank for record in files.read(now=0)} == {0, 1}
+    write("aaaaaaaa.3", at(4, 0, 4))
+    assert files.read(now=60) == [at(3, 1, 4), at(4, 0, 4)], "rank 1 may hold the GIL"
+
+
+@pytest.mark.parametrize(
+    ("records", "command", "cause", "workers", "expected"),
+    [
+        ([joining(0, 4), joining(1, 4)], CommandEnd(1, ranks={0: TIMED_OUT, 1: TIMED_OUT}), "not_started", (), "2 of 4 ranks have joined"),
+        ([], CommandEnd(1, rendezvous=TIMED_OUT), "not_started", (), "no rank has started, because the launcher's rendezvous failed with DistStoreError"),
+        ([at(8, 0, 2, "joined"), at(9, 1, 2, "joined", "broadcast")], CommandEnd(1, ranks={1: TIMED_OUT}), "hang", (0,), "worker-0 has made no progress for 70 s (at train.py:8, before the first step)"),
+        ([joining(0, 2), at(3, 1, 2)], CommandEnd(1, ranks={1: ProcessEnd(1, "KeyError", "train.py:3")}), "exception", (1,), "worker-1 failed with KeyError (at train.py:3"),
+    ],
+    ids=["world too large", "launcher", "blocked", "crashed"],
+)  # fmt: skip
+def test_failed_start_is_explained(records, command, cause, workers, expected) -> None:
+    found = outcome.conclude({}, {}, {"aaaaaaaa": command}, None, evidence(records)).explanation
+    assert (found.cause, found.workers) == (cause, workers)
+    assert found.message.startswith(expected)
+
+
+@pytest.mark.slow
+def test_rank_that_waits_for_a_larger_world_is_named_while_it_waits(tmp_path) -> None:
+    command = script(tmp_path, "join(rank=1, size=3)")
+    with start(tmp_path, *command, options=["--stall-seconds=1"]) as process:
+        for line in process.stderr:
+            sys.stderr.write(line)
+            if "1 of 3 ranks have joined" in line:
+                break
+        process.terminate()
+        process.communicate()
+    assert "worker-1 waits in init_process_group (at train.py:" in line
+    assert "workers 0, 2 have not started" in line.replace("0,2", "0, 2")
+    assert (result(tmp_path)["result"], result(tmp_path)["explanation"]["cause"]) == ("Interrupted", "not_started")

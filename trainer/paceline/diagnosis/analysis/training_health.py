@@ -1,0 +1,64 @@
+"""Keep the warnings about a training's health, for /status, the log and the metrics."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from paceline.base.terminal import script_warnings
+from paceline.base.terminal.text import printable
+from paceline.diagnosis.analysis import same_loss
+from paceline.diagnosis.analysis.same_batches import SAME_BATCHES, SameBatches
+from paceline.diagnosis.analysis.same_loss import SameLoss
+from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.telemetry import metrics
+from paceline_core.diagnosis.health import MESSAGE_LENGTH, Health, HealthReason, HealthWarning
+from paceline_core.diagnosis.measurements import WorkerFacts
+
+SAME_LOSS = (
+    f"all workers have reported the same loss for {same_loss.STEPS} steps: do they all read the same data? see "
+    "paceline.shard"
+)
+
+
+class TrainingHealth:
+    """The health of one training. Its owner's lock covers it."""
+
+    def __init__(self, world_size: int, instruments: metrics.Instruments) -> None:
+        self.same_loss = SameLoss(world_size)
+        self.warnings: tuple[HealthWarning, ...] = ()
+        self._same_batches = SameBatches(world_size)
+        self._weights = Health()
+        self._of_batches: list[HealthWarning] = []
+        self._metrics = instruments
+        self._logged = set[str]()  # Reasons.
+
+    def add(self, worker: int, rows: Sequence[ReportedStep], facts: WorkerFacts | None) -> None:
+        """Record a worker's report, and log each kind of warning when it first applies."""
+        if facts is not None and facts.repeats_batches:
+            self.same_loss.stop()
+        for row in rows:
+            if self.same_loss.add(worker, row.step, row.loss):
+                self._suspect_same_batches(SAME_LOSS)
+            if self._same_batches.add(worker, row.step, row.inputs):
+                self._suspect_same_batches(SAME_BATCHES)
+        if facts is not None and facts.weights is not None:
+            self._weights.add(worker, facts.weights)
+            self._update()
+
+    def _suspect_same_batches(self, message: str) -> None:
+        script_warnings.warn("%s", message)
+        self._logged.add(HealthReason.SAME_BATCHES)
+        self._of_batches = self._of_batches or [HealthWarning(HealthReason.SAME_BATCHES, message)]
+        self._update()
+
+    def _update(self) -> None:
+        found = (*self._weights.warnings(), *self._of_batches)
+        warnings = tuple(replace(each, message=printable(each.message, MESSAGE_LENGTH)) for each in found)
+        if warnings == self.warnings:
+            return
+        self.warnings = warnings
+        self._metrics.clear(metrics.HEALTH_WARNING)
+        for warning in warnings:
+            self._metrics.set(metrics.HEALTH_WARNING, 1, warning.reason)
+            if warning.reason not in self._logged:
+                self._logged.add(warning.reason)
+                script_warnings.warn("%s", warning.message)

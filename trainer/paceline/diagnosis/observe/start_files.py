@@ -1,0 +1,26 @@
+"""The files in which processes keep their position until they train: `attempts/starts/OBSERVER.PID.json`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core import lazy_bounds as bounds
+from paceline_core.failures.starts import Starting
+
+FOLDER = "attempts/starts"
+PERIOD = 1.0  # Seconds between two writes of a file.
+
+
+@dataclass(frozen=True)
+class StartRecord:
+    """The contents of one file. `idle.seconds` is the time that the process has been in its current line."""
+
+    stage: bounds.Text
+    rank: bounds.Count | None
+    world_size: bounds.Count | None
+    idle: IdleReport
+
+    def starting(self) -> Starting:
+        """Return the evidence for a sentence."""
+        return Starting(self.stage, self.rank, self.world_size, self.idle.position(), self.idle.node)

@@ -1,0 +1,116 @@
+"""Watch a process from its import of torch until it trains, and keep its position in `attempts/starts/`.
+
+A thread reads the main thread's stack, so the script runs no code for this. Whether the process is a rank or a launcher
+shows in that stack too. Its file is rewritten in each period, and removed once the process trains or has succeeded.
+"""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import torch.distributed as dist
+from torch.utils.data import get_worker_info
+
+from paceline.base.files import private_writing
+from paceline.diagnosis._torch import thread_stacks
+from paceline.diagnosis.observe.settings import Settings
+from paceline.diagnosis.observe.start_files import FOLDER, PERIOD, StartRecord
+from paceline.diagnosis.records.encoding import json_line
+from paceline.diagnosis.stalls import own_stacks
+from paceline.diagnosis.stalls.idle_report import IdleReport
+from paceline_core.failures.starts import Stage
+
+# The variables in which launchers give a rank and a world size. A pod's own RANK counts pods, and has no LOCAL_RANK.
+RANK_VARIABLES = (
+    ("LOCAL_RANK", "RANK", "WORLD_SIZE"),
+    ("SLURM_LOCALID", "SLURM_PROCID", "SLURM_NTASKS"),
+    ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+)
+
+
+class StartWatch:
+    """The watch of one process. `others_train` returns True once any rank of the job has begun its log."""
+
+    def __init__(self, settings: Settings, node: str, others_train: Callable[[], bool]) -> None:
+        self._file = Path(settings.folder, FOLDER, f"{settings.observer}.{os.getpid()}.json")
+        self._node = node
+        self._others_train = others_train
+        self._process = os.getpid()
+        self._watched = threading.main_thread().ident or 0
+        self._line = ""
+        self._moved = time.monotonic()
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="start", daemon=True)
+        self._thread.start()
+
+    def stop(self, seconds: float = 0.0) -> None:
+        """End the watch and remove its file, for which the caller waits at most this long."""
+        if os.getpid() == self._process:  # A fork has no such thread.
+            self._is_over.set()
+            self._thread.join(seconds)
+
+    def _run(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
+        has_written = False
+        with suppress(Exception):  # Measuring never affects the script, and the rank's log has its own warning.
+            while not self._is_over.wait(PERIOD) and get_worker_info() is None:
+                record = self._read()
+                if record is None:
+                    continue
+                with suppress(OSError):
+                    if record.rank is None and self._others_train():
+                        break  # It is a launcher or a helper, and would never train.
+                    self._file.parent.parent.mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
+                    self._file.parent.mkdir(private_writing.FOLDER, exist_ok=True)
+                    has_written = True
+                    private_writing.replace(self._file, json_line(record))
+        if has_written:
+            with suppress(OSError):
+                self._file.unlink()
+
+    def _read(self) -> StartRecord | None:
+        """Return the main thread's position, or None if the script has ended, so that the last one stays."""
+        threads = thread_stacks.of_all_threads()
+        frames = threads.get(self._watched, [])
+        if not frames or not threading.main_thread().is_alive():
+            return None
+        now = time.monotonic()
+        line, _ = thread_stacks.line_and_call(frames)
+        if line != self._line:
+            self._line = line
+            self._moved = now
+        stage, rank, world_size = self._identify(frames)
+        waiting = stage is Stage.JOINING or own_stacks.is_waiting(frames, native=stage is Stage.JOINED)
+        still = now - self._moved
+        stacks = own_stacks.select(threads, self._watched)
+        return StartRecord(stage, rank, world_size, IdleReport(still, still, stacks, waiting, True, node=self._node))
+
+    def _identify(self, frames: Sequence[thread_stacks.Frame]) -> tuple[Stage, int | None, int | None]:
+        if thread_stacks.is_in_launcher(frames):
+            return Stage.RENDEZVOUS if thread_stacks.is_in_rendezvous(frames) else Stage.LAUNCHER, None, None
+        if dist.is_available() and dist.is_initialized():
+            return Stage.JOINED, dist.get_rank(), dist.get_world_size()
+        if not any(function == "init_process_group" for _, _, function in frames):
+            return Stage.ALONE, *_of_launcher(os.environ)
+        given = thread_stacks.arguments_of(self._watched, "init_process_group", ("rank", "world_size"))
+        rank, world_size = (
+            value if isinstance(value, int) and value >= 0 else _number(os.environ.get(name))
+            for value, name in zip(given or (None, None), ("RANK", "WORLD_SIZE"), strict=True)
+        )
+        return Stage.JOINING, rank, world_size
+
+
+def _of_launcher(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
+    """Return the rank and the world size that a launcher has given this process, or None for each."""
+    for marker, rank, world_size in RANK_VARIABLES:
+        if marker in environment:
+            return _number(environment.get(rank)), _number(environment.get(world_size))
+    return None, None
+
+
+def _number(text: str | None) -> int | None:
+    return int(text) if text and text.isdecimal() else None

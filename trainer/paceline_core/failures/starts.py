@@ -1,0 +1,94 @@
+"""Say where a job stands whose ranks have yet to train: who has joined, who is missing, and in which lines. Pure.
+
+A long start is no failure, because downloads and compiling take their time. So these sentences judge nothing. They have
+no durations either, so that they change only when something happens.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from enum import StrEnum, auto
+
+from paceline_core.failures.states import Idle
+from paceline_core.reporting.number_ranges import worker_names
+
+LISTED = 4  # Groups of ranks in a sentence.
+NO_PROCESS = "no rank has started, and no process of the command has imported torch"
+CHECK_NODES = "check that each node runs the command with the same --nnodes and address, and a --node-rank of its own"
+NO_RENDEZVOUS = f"no rank has started, because the launcher waits in its rendezvous for the other nodes; {CHECK_NODES}"
+
+
+class Stage(StrEnum):
+    """How far a process has come."""
+
+    RENDEZVOUS = auto()  # It is a launcher that waits for the other nodes.
+    LAUNCHER = auto()  # It is a launcher that does anything else.
+    ALONE = auto()  # It has not called init_process_group.
+    JOINING = auto()
+    JOINED = auto()
+
+
+@dataclass(frozen=True)
+class Starting:
+    """A process that has imported torch, and has neither made a step nor created a DDP model."""
+
+    stage: str
+    rank: int | None  # None for a launcher, and for a process that no launcher has given a rank.
+    world_size: int | None
+    position: Idle
+    node: str = ""
+
+
+def describe(processes: Sequence[Starting], training: Collection[int] = ()) -> str:
+    """Return the sentence about a start. `training` are the ranks that have got further."""
+    ranks = [each for each in processes if each.rank is not None]
+    if ranks:
+        return who_is_missing(processes, training) or f"no rank has trained yet: {_positions(ranks)}"
+    if any(each.stage == Stage.RENDEZVOUS for each in processes):
+        return NO_RENDEZVOUS
+    if scripts := [each for each in processes if each.stage != Stage.LAUNCHER]:
+        return f"the training has not begun: the script is at {scripts[-1].position.line}"
+    return "no rank has started, although the launcher is running" if processes else NO_PROCESS
+
+
+def who_is_missing(processes: Sequence[Starting], training: Collection[int] = ()) -> str | None:
+    """Return the sentence about a process group that some ranks wait for, or None if none is known to."""
+    ranks = [each for each in processes if each.rank is not None]
+    joining = [each for each in ranks if each.stage == Stage.JOINING]
+    if not joining:
+        return None
+    callers = [each for each in ranks if each.stage != Stage.ALONE]
+    sizes = sorted({each.world_size or 1 for each in callers})
+    joined = {each.rank for each in callers} | set(training)
+    clauses = [f"{len(joined):,} of {sizes[-1]:,} ranks have joined the process group: {_positions(ranks)}"]
+    if absent := sorted(set(range(sizes[-1])) - {each.rank for each in ranks} - joined):
+        verb = "has" if len(absent) == 1 else "have"
+        clauses.append(f"{worker_names(absent)} {verb} not started, as far as Paceline can see")
+    if twice := sorted(rank for rank, count in Counter(each.rank or 0 for each in callers).items() if count > 1):
+        clauses.append(f"several processes have rank {twice[0]}")
+    if len(sizes) > 1:
+        clauses.append(f"the ranks disagree about the world size, from {sizes[0]:,} to {sizes[-1]:,}")
+    elif absent or twice:
+        clauses.append("check the world size and the ranks against the processes that the launcher starts")
+    elif len(joined) == sizes[-1]:
+        clauses.append("check that all have the same MASTER_ADDR and MASTER_PORT, and can reach each other")
+    return "; ".join(clauses)
+
+
+def _positions(ranks: Sequence[Starting]) -> str:
+    """Say where the ranks stand, those that the others may wait for first."""
+    groups = defaultdict[tuple[bool, str, str], set[int]](set)
+    for each in ranks:
+        groups[bool(each.position.waiting), each.position.call, each.position.line].add(each.rank or 0)
+    ordered = sorted(groups.items(), key=lambda item: (item[0][0], len(item[1]), min(item[1])))
+    clauses = []
+    for (is_waiting, call, line), members in ordered[:LISTED]:
+        names = worker_names(sorted(members))
+        is_one = len(members) == 1
+        if is_waiting and call:
+            clauses.append(f"{names} {'waits' if is_one else 'wait'} in {call} (at {line})")
+        else:
+            clauses.append(f"{names} {'is' if is_one else 'are'} at {line}")
+    return "; ".join(clauses) + ("; the others are elsewhere" if len(ordered) > LISTED else "")

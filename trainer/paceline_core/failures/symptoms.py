@@ -1,0 +1,202 @@
+"""Classify the end of a process from what was seen of it: an exception, a failure record, or the end of its log.
+
+`paceline observe`, both launchers and the operator build the input of `explain` here, so that they agree. torch has few
+exception types of its own, so the table matches the errors' texts. The probe imports this module, so it needs only the
+standard library.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from paceline_core.failures.states import TEXT_LENGTH, DeviceMemory, ProcessEnd
+
+HOST = "host"
+DEVICE = "device"
+HUNG = "WorkerHung"  # The kind of a worker that Paceline has ended because another hangs, or it hangs itself.
+PYTHON_FAILED = (1, 2)  # The exit codes after an exception, and for a missing script.
+SIGNALLED = 128
+SEARCHED = 5000  # Characters of an error's text.
+
+
+@dataclass(frozen=True)
+class Symptom:
+    """One row of the table. It applies if `KIND: TEXT` matches all of its patterns, in any case."""
+
+    name: str
+    patterns: tuple[str, ...]
+    meaning: str = ""  # A clause for an explanation that cannot quote the error.
+    lacked: str = ""  # The memory that the process has run out of.
+    is_victim: bool = False
+
+    def matches(self, text: str) -> bool:
+        """Return True if an error's type and text show this symptom."""
+        return all(re.search(pattern, text, re.IGNORECASE) for pattern in self.patterns)
+
+
+OF_COLLECTIVES = "gloo|nccl|pair closure|direct sum"  # Some of gloo's errors do not name the library.
+LOADER = r"DataLoader worker \(pid"
+LOST_PEER = Symptom(
+    "lost_peer",
+    (
+        OF_COLLECTIVES,
+        "connection (closed by peer|reset by peer|abort)|broken pipe|no route to host|network is unreachable"
+        "|remote process exited|aborted",
+    ),
+    is_victim=True,
+)
+TIMED_OUT = Symptom("timed_out", (OF_COLLECTIVES, "timed out|timing out|timeout"), is_victim=True)
+MISSED_PEER = Symptom("missed_peer", (r"\A(\w+\.)*Dist(Store|Network)Error|monitoredBarrier",), is_victim=True)
+LOADER_KILLED = Symptom(
+    "loader_killed", (LOADER, "is killed by signal: Killed"), "a process of its DataLoader was killed"
+)
+LOADER_CRASHED = Symptom(
+    "loader_crashed", (f"{LOADER}.*(is killed by signal|exited unexpectedly)",), "a process of its DataLoader crashed"
+)
+BROKEN_DEVICE = Symptom(
+    "broken_device",
+    (
+        "AcceleratorError|(CUDA|HIP)( driver| unknown| runtime)? (error|failure)|CUDA driver initialization failed"
+        "|UnhandledCudaError|CU(BLAS|DNN)_STATUS_|ECC error|No (CUDA|HIP) GPUs|GPU is lost|fallen off the bus",
+    ),
+    "its GPU has reported an error",
+)
+# The first row that matches decides.
+SYMPTOMS = (
+    Symptom(
+        "device_memory",
+        (r"\A(\w+\.)*OutOfMemoryError|(CUDA|HIP|XPU|MPS).{0,40}out of memory|CU(BLAS|DNN)_STATUS_ALLOC_FAILED",),
+        lacked=DEVICE,
+    ),
+    Symptom("host_memory", (r"\A[\w.]*MemoryError|can't allocate memory",), lacked=HOST),
+    LOADER_KILLED,
+    Symptom(
+        "shared_memory",
+        (f"{LOADER}.*Bus error|unable to allocate shared memory|out of shared memory",),
+        "its DataLoader has run out of shared memory; enlarge /dev/shm, or use fewer loader processes",
+    ),
+    LOADER_CRASHED,
+    Symptom(
+        "port_in_use",
+        ("EADDRINUSE|address already in use",),
+        "its port is in use, perhaps by another job; choose another, as with --master-port",
+    ),
+    Symptom("same_gpu", ("Duplicate GPU detected",), "two ranks use the same GPU; select it by LOCAL_RANK"),
+    Symptom("no_such_gpu", ("invalid device ordinal",), "it has selected a GPU that it cannot see"),
+    Symptom(
+        "device_assertion",
+        ("device-side assert",),
+        "a kernel's assertion failed, usually for an index out of range; CUDA_LAUNCH_BLOCKING=1 shows its true line",
+    ),
+    Symptom(
+        "unused_parameters",
+        ("Expected to have finished reduction in the prior iteration",),
+        "DDP got no gradient for some parameters in the previous step; use them, or set find_unused_parameters=True",
+    ),
+    Symptom(
+        "reduced_twice",
+        ("Expected to mark a variable ready only once",),
+        "DDP got a parameter's gradient twice, as with reentrant activation checkpoints; set use_reentrant=False",
+    ),
+    Symptom(
+        "different_models",
+        ("DDP expects same model across all ranks|in this process with sizes .* appears not to match",),
+        "the ranks have given DDP models with different parameters",
+    ),
+    LOST_PEER,
+    TIMED_OUT,
+    MISSED_PEER,
+    BROKEN_DEVICE,
+)
+BY_NAME = {symptom.name: symptom for symptom in SYMPTOMS}
+UNITS = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+SIZE = rf"(\d{{1,9}}(?:\.\d+)?) ({'|'.join(UNITS)})"
+SIZES = (
+    f"Tried to allocate {SIZE}",
+    f"{SIZE} is allocated by PyTorch",
+    f"{SIZE} is reserved by PyTorch but unallocated",
+)
+RANK_PREFIX = re.compile(r"^(?:\[rank\d+\]: )+", re.MULTILINE)  # torch.distributed adds it to a traceback's lines.
+# The first line after a traceback's frames, which are indented.
+AFTER_FRAMES = re.compile(r'^  File ".*\n(?: .*\n)*([A-Za-z_][\w.<>]*(?::.*)?)$', re.MULTILINE)
+# An error's line in a log that has lost the frames, or Python's report of a script that it cannot open.
+ERROR_LINE = re.compile(r"^((?:[\w.]*(?:Error|Exception)\b|\S*python[\d.]*: can't open).*)", re.MULTILINE)
+
+
+def of_error(code: int | None, kind: str, text: str) -> ProcessEnd:
+    """Return the end of a process that has died of an exception with this type and text."""
+    seen = f"{kind}: {text[:SEARCHED]}"
+    end = ProcessEnd(code, kind.rpartition(".")[2][:TEXT_LENGTH])
+    symptom = next((each for each in SYMPTOMS if each.matches(seen)), None)
+    if symptom is None:
+        return end
+    return replace(
+        end,
+        is_victim=symptom.is_victim,
+        lacked=symptom.lacked,
+        lost_loader=symptom is LOADER_KILLED,
+        symptom=symptom.name,
+        device_memory=_device_memory(seen) if symptom.lacked == DEVICE else None,
+    )
+
+
+def of_record(code: int | None, record: Mapping[str, object], output: str = "") -> ProcessEnd:
+    """Return the end of a process from its failure record, which may be empty or untrusted, or else from its output."""
+
+    def field(name: str) -> str:
+        return "".join(filter(str.isprintable, str(record.get(name) or "")[:TEXT_LENGTH]))
+
+    if kind := field("kind"):
+        end = of_error(code, kind, str(record.get("message", "")))
+        is_victim = bool(record.get("victim")) or kind == HUNG
+    else:
+        printed, _, text = printed_error(code, output).partition(":")
+        end = ProcessEnd(code) if " " in printed or not printed else of_error(code, printed, text)
+        is_victim = False  # Without a record, it has failed before it had any peer.
+    return replace(
+        end,
+        line=field("line"),
+        is_victim=is_victim,
+        lacked=field("lacked") or end.lacked,  # The process has also seen the error's cause.
+        untested_torch=field("untested_torch"),
+    )
+
+
+def printed_error(code: int | None, output: str) -> str:
+    """Return the last error in a process's output, from its type to the output's end, or "" if none has ended it."""
+    if code is None or not (code in PYTHON_FAILED or code > SIGNALLED):
+        return ""  # The exception was caught, or came from a child process.
+    text = RANK_PREFIX.sub("", output)
+    found = list(AFTER_FRAMES.finditer(text)) or list(ERROR_LINE.finditer(text))
+    return text[found[-1].start(1) :].strip() if found else ""
+
+
+def first_line(error: str) -> str:
+    """Return the type and the first line of a printed error, whose text may begin with a line break."""
+    lines = [line.strip() for line in error.splitlines() if line.strip()] or [""]
+    return " ".join(lines[:2]) if lines[0].endswith(":") else lines[0]
+
+
+def has_lost_loader(text: str) -> bool:
+    """Return True if an error says that a process of a DataLoader has died, for whatever reason."""
+    return LOADER_CRASHED.matches(text)
+
+
+def shows_broken_device(text: str) -> bool:
+    """Return True if a failure record or a log has an error of an accelerator, other than a lack of its memory."""
+    return BROKEN_DEVICE.matches(text) and not BY_NAME["device_memory"].matches(text)
+
+
+def meaning(end: ProcessEnd) -> str:
+    """Return what an end's symptom means, or "" if it has none, or one of a later release."""
+    return BY_NAME[end.symptom].meaning if end.symptom in BY_NAME else ""
+
+
+def _device_memory(text: str) -> DeviceMemory | None:
+    """Read the sizes in the error of torch's allocator."""
+    matches = [re.search(pattern, text) for pattern in SIZES]
+    sizes = [round(float(match[1]) * UNITS[match[2]]) for match in matches if match]
+    if len(sizes) < len(SIZES):
+        return None
+    asked, in_use, unused = sizes
+    return DeviceMemory(asked, in_use, in_use + unused)
