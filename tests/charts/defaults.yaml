@@ -120,6 +120,12 @@ spec:
           value: '60'
         - name: PACELINE_OPERATOR_METRICS_FROM
           value: '[]'
+        - name: PACELINE_OPERATOR_RUNTIME_IMAGE
+          value: localhost/paceline/runtime:0.4.0
+        - name: PACELINE_OPERATOR_RUNTIME_PULL_POLICY
+          value: IfNotPresent
+        - name: PACELINE_OPERATOR_RUNTIME_PULL_SECRETS
+          value: ''
         image: localhost/paceline/operator:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:

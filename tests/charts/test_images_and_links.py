@@ -80,7 +80,7 @@ def test_build_keeps_the_released_names_as_local_tags(prefix: str, tagged: list[
     builder.chmod(0o755)
     environment = {"PATH": os.environ["PATH"], "BUILDER": str(builder), "IMAGE_PREFIX": prefix}
     built = subprocess.run([ROOT / "images/build"], env=environment, capture_output=True, text=True, check=True)
-    expected = [f"{each}/{name}:{__version__}" for name in ("operator", "trainer") for each in tagged]
+    expected = [f"{each}/{name}:{__version__}" for name in ("operator", "runtime", "trainer") for each in tagged]
     assert re.findall(r" -t (\S+)", built.stdout) == expected
 
 

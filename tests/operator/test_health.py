@@ -32,8 +32,8 @@ def test_condition_follows_the_reports_and_outlives_them() -> None:
 
 def test_older_trainers_report_counts_too() -> None:
     progress = progress_of(loss_not_finite=LossNotFinite(worker=1, step=7, value="nan"), weights_not_finite="fc.bias")
-    message = "the weights are not finite: fc.bias. worker-1: loss is nan at step 7"
-    assert unhealthy(status_of(Scene().running(), progress)) == [("WeightsNotFinite", message)]
+    message = "worker-1: loss is nan at step 7; the weights are not finite: fc.bias"
+    assert unhealthy(status_of(Scene().running(), progress)) == [("LossNotFinite", message)]
 
 
 def test_success_has_the_warning_in_its_message() -> None:

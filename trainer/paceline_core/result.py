@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from paceline_core.bounds import MAX_WORKERS, Count, Ranks
 from paceline_core.diagnosis.account import Account
+from paceline_core.diagnosis.health import HealthWarning
 from paceline_core.failures.states import Explanation
 from paceline_core.status import (
     BOUNDED,
@@ -57,7 +58,6 @@ MEASURED = (
     "verdict",
     "goodput",
     "warnings",
-    "health",
 )
 
 
@@ -129,7 +129,7 @@ class Result(Lenient, kw_only=True):
     quarantined: Annotated[tuple[Quarantine, ...], BOUNDED] = ()
     weights_not_finite: str | None = None  # The name of a non-finite tensor.
     warnings: tuple[str, ...] = ()
-    health: HealthWarnings = ()
+    health: HealthWarnings = ()  # The file has this key only if there are any.
     error: Failure | None = None
     explanation: Explanation | None = None
     replay_of: str | None = None
@@ -153,6 +153,11 @@ class Result(Lenient, kw_only=True):
             quarantined=status.quarantined,
             health=tuple(health_warnings(status.health, status.loss_not_finite, self.weights_not_finite)),
         )
+
+    @property
+    def health_warnings(self) -> list[HealthWarning]:
+        """Return all warnings about the training's health, also for the result of an older release."""
+        return health_warnings(self.health, self.loss_not_finite, self.weights_not_finite)
 
     def last_status(self) -> Status | None:
         """Return as much of the job's last status as the result holds, or None if it has no workers."""
@@ -182,6 +187,8 @@ class Result(Lenient, kw_only=True):
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""
         left_out = set(ONLY_OBSERVED if self.observed_attempt is None else NOT_OBSERVED)
+        if not self.health:
+            left_out.add("health")
         if self.strategy is None:
             left_out.update(MEASURED)
         return {key: value for key, value in super().to_json().items() if key not in left_out}

@@ -15,4 +15,4 @@ def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tupl
         return None if known is None else (True, known["reason"], known["message"])
     if not progress.health:
         return None
-    return True, progress.health[0].reason, ". ".join(warning.message for warning in progress.health)
+    return True, progress.health[0].reason, "; ".join(warning.message for warning in progress.health)

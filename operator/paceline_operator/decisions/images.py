@@ -12,6 +12,8 @@ from paceline_core.lifecycle.injection import (
     CODE_CONTAINER,
     FALLBACK_PYTHON,
     NAME,
+    NO_PACELINE,
+    NO_PYTHON,
     PYTHON,
     REFUSAL,
     ROOT_REFUSED,
@@ -27,12 +29,6 @@ INJECTED = "PacelineInjected"
 UNSUPPORTED = "UnsupportedImage"
 SHOWN = 500  # characters of a pod's message
 PULL_PROBLEMS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "RegistryUnavailable")
-# Python's first line if it lacks Paceline, or is too old for -P.
-NO_PACELINE = re.compile(
-    r"\A(?:Unknown option: -P|.*module specification for 'paceline\.(?:entrypoint|launcher\.submitted_code)')"
-)
-# As runc and crun word it.
-NO_PYTHON = re.compile(r'exec: \\?"python3?\\?": executable file not found|executable file `python3?` not found')
 OTHER_ARCHITECTURE = re.compile(r"\A.*exec format error\s*\Z", re.IGNORECASE)
 ROOT_ADVICE = (
     "add `securityContext: {runAsUser: 1000}`, or `{runAsUser: 0}` to allow root, to the `spec` of that pod's "

@@ -79,3 +79,10 @@ def test_accumulating_script_survives_a_kill_with_limit_1(run: Run, tmp_path: Pa
     assert outcome.code == 0, outcome.output
     assert not outcome.result["restarts"][-1]["alone"]
     assert outcome.result["version"] == 4
+
+
+def test_start_of_a_later_attempt_counts_as_restart(history: RunHistory) -> None:
+    attempt = {"seconds": 1000.0, "productive": 970.0, "lost": {"startup": 20.0, "shutdown": 10.0}}
+    history.account({"version": 0, "goodput": attempt})
+    lost = history.goodput(attempt)["lost"]
+    assert (lost["startup"], lost["restart"], lost["shutdown"]) == (20.0, 30.0, 10.0)

@@ -11,12 +11,13 @@ from collections.abc import Callable
 
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.kubectl import KubectlError
+from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.injection import Injection, InjectPaceline
 from paceline_core.manifest import server_pod
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
 from paceline_core.manifest.run_policy import RunPolicy
-from paceline_core.spec import API_VERSION, KIND, Topology
+from paceline_core.spec import API_VERSION, KIND
 
 ANSWER_SECONDS = 30
 POLL_SECONDS = 0.2
@@ -65,7 +66,7 @@ def runtime(api: Api) -> Injection:
     name = _temporary_name()
     container = {"name": TRAINER_CONTAINER, "image": "unused", "command": ["python"]}
     spec = {
-        "topology": str(Topology.ALL_REDUCE),
+        "topology": str(modes.mode(modes.WITHOUT_SERVERS).topology),
         "injectPaceline": str(InjectPaceline.ALWAYS),
         "runPolicy": {"suspend": True},
         "workers": {"template": {"spec": {"containers": [container]}}},

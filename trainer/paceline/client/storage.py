@@ -5,9 +5,9 @@ import io
 import re
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO
 
@@ -26,7 +26,8 @@ from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAI
 
 MOUNT = "/mnt/volume"
 CONTAINER = "files"
-PROGRAM = "paceline.launcher.volume_files"
+MODULE = "paceline.launcher.volume_files"
+PROGRAM = injection.program(MODULE)
 START_MINUTES = 10  # A node may have to pull the image.
 LIFE_SECONDS = 6 * 3600  # The pod ends by itself if this process is killed.
 END_SECONDS = 60
@@ -37,14 +38,7 @@ POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSele
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
 # This opens a new volume, which belongs to root, to the group of the image's user. It changes every file on it.
 NEW_VOLUME = {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}
-# These programs are sent with the command, so that they also work in an image with an older Paceline, or none.
-FIND_PACELINE = """
-if python -P -c 'import paceline' 2>/dev/null; then echo paceline
-elif command -v python >/dev/null; then echo python
-elif command -v python3 >/dev/null; then echo python3
-else echo none
-fi
-"""
+# These two programs are sent with the command, so that they also work in an image with an older Paceline.
 READ_FILE = 'if [ -e "$1" ]; then head -c 65536 "$1"; fi'
 CHECK_ACCESS = """
 import os, sys, tempfile
@@ -109,6 +103,7 @@ class Storage:
     folder: str  # The location as the commands see it.
     pod: tuple[Api, str, str] | None = None  # With the names of the pod and the container.
     python: str | None = None  # The program that runs the pod's copy of Paceline, if it has one.
+    temporary: "TemporaryPod | None" = None  # If set, it knows the current pod and Python instead.
 
     def run(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> bytes:
         """Run a command on a path in the location, and return its output. Raises SpecError."""
@@ -121,7 +116,9 @@ class Storage:
             if self.pod is None:
                 yield from volume_files.run(arguments, source or io.BytesIO())
             else:
-                yield from self._exec([*injection.program(PROGRAM, self.python), *arguments], source)
+                yield from self._python(
+                    lambda python: [*(injection.program(MODULE, python) if python else PROGRAM), *arguments], source
+                )
 
     def read(self, name: str) -> bytes:
         """Return the contents of a small file, which are empty if it is missing. Raises SpecError."""
@@ -155,26 +152,30 @@ class Storage:
 
         If permission is denied, return whether the volume is "empty", "used" or "unknown".
         """
+        arguments = ["-I", "-S", "-c", CHECK_ACCESS, MOUNT, self.folder]
         with self._explained():
-            output = b"".join(
-                self._exec([self.python or injection.PYTHON, "-I", "-S", "-c", CHECK_ACCESS, MOUNT, self.folder])
-            )
+            output = b"".join(self._python(lambda python: [python or injection.PYTHON, *arguments]))
         if not output:
             raise SpecError([f"{self.url}: the connection to its pod broke; try again"])
         return output.decode(errors="replace").strip()
 
-    def python_for_copy(self) -> str | None:
-        """Return the program that would run a copy of Paceline, or None if the image has its own. Raises SpecError."""
-        with self._explained():
-            found = b"".join(self._exec(["sh", "-c", FIND_PACELINE])).decode(errors="replace").strip()
-        if found == "none":
-            raise SpecError([f"{self.url}: the image has no `python` or `python3` on its PATH; use another image"])
-        return found if found in (injection.PYTHON, injection.FALLBACK_PYTHON) else None
+    def _python(self, words: Callable[[str | None], list[str]], source: IO[bytes] | None = None) -> Iterator[bytes]:
+        """Run the command that `words` returns for the pod's Python. Give a temporary pod Paceline if it lacks it."""
+        while True:
+            try:
+                yield from self._exec(words(self.temporary.python if self.temporary else self.python), source)
+                return
+            except KubectlError as error:
+                if self.temporary is None or not self.temporary.adapt_to(str(error)):
+                    raise
+            if source is not None:
+                source.seek(0)
 
     def _exec(self, command: list[str], source: IO[bytes] | None = None) -> Iterator[bytes]:
         assert self.pod is not None, "a volume is reached through a pod"
         api, pod, container = self.pod
-        words = ["exec", "-n", api.namespace, *(["-i"] if source else []), pod, "-c", container]
+        name = self.temporary.name if self.temporary else pod
+        words = ["exec", "-n", api.namespace, *(["-i"] if source else []), name, "-c", container]
         return api.kubectl.stream([*words, "--", *command], source)
 
     @contextmanager
@@ -210,7 +211,7 @@ def opened(
     place = VolumePath.parse(location.url)
     like = _placed(api, check_claim(api, place.claim), location.like)
     folder = str(MOUNT / place.path)
-    with _with_paceline(api, Storage(location.url, folder), place.claim, like) as store:
+    with _in_pod(api, location.url, folder, place.claim, like) as store:
         if not writes or (state := store.prepare()) == "writable":
             yield store
             return
@@ -220,11 +221,11 @@ def opened(
         option = "--set-volume-group, which lets that user's group read and write every file on the volume"
         raise SpecError([f"{denied}, and the volume {files}; choose a writable folder, or pass {option}"])
     deadline = time.monotonic() + END_SECONDS  # The kubelet changes the group only of a volume that is not in use.
-    assert store.pod is not None, "a volume is reached through a pod"
-    while api.get("pods", store.pod[1]) is not None and time.monotonic() < deadline:
+    assert store.temporary is not None, "a volume is reached through a pod"
+    while api.get("pods", store.temporary.name) is not None and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
     like = like | {"securityContext": NEW_VOLUME | (like.get("securityContext") or {})}
-    with _with_paceline(api, Storage(location.url, folder), place.claim, like) as store:
+    with _in_pod(api, location.url, folder, place.claim, like) as store:
         if store.prepare() != "writable":
             raise SpecError([f"{denied}; choose another folder, or change its owner"])
         yield store
@@ -249,20 +250,44 @@ def _placed(api: Api, claim: Object, like: Object) -> Object:
     return shared_claims.beside_users(like, claim, pods)
 
 
+class TemporaryPod:
+    """A pod that mounts a claim, until `stack` is closed. `python` runs its copy of Paceline, once it has one."""
+
+    def __init__(self, api: Api, claim: str, like: Object, stack: ExitStack) -> None:
+        self.python: str | None = None
+        self._api = api
+        self._claim = claim
+        self._pod = _pod(claim, like)
+        self._stack = stack
+        self._created = stack.enter_context(_running(api, claim, self._pod))
+
+    @property
+    def name(self) -> str:
+        """Return the current pod's name."""
+        return str(self._created["metadata"]["name"])
+
+    def adapt_to(self, error: str) -> bool:
+        """Return True if a command has failed for lack of Paceline or of `python`, and can now be tried again."""
+        lacks_python = injection.NO_PYTHON.search(error) is not None
+        if self.python == injection.FALLBACK_PYTHON or not (lacks_python or injection.NO_PACELINE.search(error)):
+            return False
+        if self.python is None:
+            # The API server adds the service account's pull secrets only to a pod that has none, such as the first.
+            spec = self._pod["spec"] | server_pod.only(self._created["spec"], ("imagePullSecrets",))
+            pod = self._pod | {"spec": injection.added_to(spec, CONTAINER, operator_check.runtime(self._api))}
+            self._stack.close()
+            self._created = self._stack.enter_context(_running(self._api, self._claim, pod))
+        elif not lacks_python:
+            return False
+        self.python = injection.FALLBACK_PYTHON if lacks_python else injection.PYTHON
+        return True
+
+
 @contextmanager
-def _with_paceline(api: Api, store: Storage, claim: str, like: Object) -> Iterator[Storage]:
-    """Yield the location in a temporary pod. If its image lacks Paceline, replace that pod with one that has a copy."""
-    pod = _pod(claim, like)
-    with _running(api, claim, pod) as first:
-        store = replace(store, pod=(api, first["metadata"]["name"], CONTAINER))
-        if (python := store.python_for_copy()) is None:
-            yield store
-            return
-    # The API server adds the service account's pull secrets only to a pod that has none, such as the first.
-    spec = pod["spec"] | server_pod.only(first["spec"], ("imagePullSecrets",))
-    pod["spec"] = injection.added_to(spec, CONTAINER, operator_check.runtime(api))
-    with _running(api, claim, pod) as second:
-        yield replace(store, pod=(api, second["metadata"]["name"], CONTAINER), python=python)
+def _in_pod(api: Api, url: str, folder: str, claim: str, like: Object) -> Iterator[Storage]:
+    with ExitStack() as stack:
+        pod = TemporaryPod(api, claim, like, stack)
+        yield Storage(url, folder, (api, pod.name, CONTAINER), temporary=pod)
 
 
 @contextmanager

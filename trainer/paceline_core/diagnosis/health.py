@@ -39,8 +39,8 @@ UNUSED_GPUS = (
 class HealthReason(StrEnum):
     """A kind of warning, as the condition's reason and the metric's label name it."""
 
-    WEIGHTS_NOT_FINITE = "WeightsNotFinite"
     LOSS_NOT_FINITE = "LossNotFinite"
+    WEIGHTS_NOT_FINITE = "WeightsNotFinite"
     REPLICAS_DIFFER = "ReplicasDiffer"
     NO_COMMUNICATION = "NoCommunication"
     SAME_BATCHES = "SameBatches"

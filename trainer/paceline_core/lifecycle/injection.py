@@ -5,6 +5,7 @@ then started through the copy's start.py, by the Python of the user's image. A t
 upgrades of the operator, so the names here must not change.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -24,6 +25,12 @@ FALLBACK_PYTHON = "python3"
 BUILT_IN = (PYTHON, "-P", "-m")
 REFUSAL = "paceline: cannot run in this image: "  # The start of the line with which start.py refuses an image.
 ROOT_REFUSED = "has runAsNonRoot and image"  # The kubelet's refusal of an image whose user is root, or is a name.
+# Python's first line if it lacks Paceline, or is too old for -P.
+NO_PACELINE = re.compile(
+    r"\A(?:Unknown option: -P|.*module specification for 'paceline\.(?:entrypoint|launcher\.submitted_code)')"
+)
+# As runc and crun word it.
+NO_PYTHON = re.compile(r'exec: \\?"python3?\\?": executable file not found|executable file `python3?` not found')
 INIT_RESOURCES = ("cpu", "memory", "ephemeral-storage")  # A ResourceQuota may require them of every container.
 
 

@@ -151,7 +151,7 @@ def test_ruined_job_succeeds_with_its_warnings_beside_the_outcome(tmp_path) -> N
 def test_healthy_job_gets_no_warning(tmp_path, name: str) -> None:
     errors = run(tmp_path, HEALTHY[name])
     written = result(tmp_path)
-    assert (written["result"], written["health"]) == ("Succeeded", []), errors
+    assert (written["result"], written.get("health")) == ("Succeeded", None), errors
     assert written["version"] >= 20
     assert "stopped measuring" not in errors
     assert ("still starting" in errors) == (name == "start of two minutes")

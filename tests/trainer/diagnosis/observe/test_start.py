@@ -5,13 +5,15 @@ import sys
 import msgspec
 import pytest
 
-from paceline.diagnosis.observe import outcome
+from paceline.diagnosis.observe import outcome, start_watch
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence
+from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import FOLDER, StartRecord
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.failures.states import ProcessEnd
 from tests.support.observed_jobs import result, script, start
+from tests.support.runs import eventually
 
 C10D = "/lib/site-packages/torch/distributed/distributed_c10d.py"
 TIMED_OUT = ProcessEnd(1, "DistStoreError", "train.py:5", "init_process_group", is_victim=True)
@@ -101,3 +103,11 @@ def test_rank_that_waits_for_a_larger_world_is_named_while_it_waits(tmp_path) ->
     assert "worker-1 waits in init_process_group (at train.py:" in line
     assert "workers 0, 2 have not started" in line.replace("0,2", "0, 2")
     assert (result(tmp_path)["result"], result(tmp_path)["explanation"]["cause"]) == ("Interrupted", "not_started")
+
+
+def test_failure_of_the_watch_is_only_a_warning(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(start_watch, "PERIOD", 0.001)
+    monkeypatch.delattr(start_watch.thread_stacks, "of_all_threads")
+    watch = start_watch.StartWatch(Settings(str(tmp_path), "aaaaaaaa", "job", 1), "node", lambda: False)
+    eventually(lambda: "stopped measuring the start, and the training continues" in caplog.text)
+    watch.stop(60)

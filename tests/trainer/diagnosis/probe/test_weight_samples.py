@@ -14,7 +14,7 @@ def train(samples: WeightSamples, after_step, dtype=torch.float32, steps=6) -> t
     optimizer = torch.optim.SGD(model.parameters())
     samples.add_model(model)
     for step in range(1, steps + 1):
-        samples.step_begins(optimizer, may_sample=True)
+        samples.step_begins(optimizer, is_in_backward=False)
         samples.step_ended()
         after_step(step, model.requires_grad_(False))
     return optimizer

@@ -314,7 +314,7 @@ def test_summary_top_and_report_show_nonfinite_values(tmp_path: Path, capsys: py
     result = a_result(found, loss_not_finite=nonfinite, weights_not_finite="0.weight")
     run = a_run(tmp_path / "run", result=result, status=found)
     lines = ["worker-2: loss is nan at step 17", "the weights are not finite: 0.weight"]
-    assert summary(Result.from_json({**result, "folder": "x"}))[2:4] == lines
+    assert summary(Result.from_json({**result, "folder": "x"}))[1:3] == [f"warning: {line}" for line in lines]
     top(run, Options(once=True))
     shown = capsys.readouterr().out
     assert all(line in shown for line in [*lines, "loss nan at step 17"])

@@ -1,4 +1,6 @@
-"""Notice if all workers give their models the same inputs step after step."""
+"""Warn if all workers give their models the same inputs step after step."""
+
+from paceline.base.terminal import script_warnings
 
 STEPS = 20  # Steps with identical inputs. Each process samples this many.
 MIN_BATCHES = 5  # Distinct inputs among them. With a constant input, such as a whole graph, the targets may differ.
@@ -19,7 +21,7 @@ class SameBatches:
         self._is_over = world_size < 2
 
     def add(self, worker: int, step: int, checksum: int | None) -> bool:
-        """Record a step, whose checksum is None unless it was sampled. Return True once if the batches are equal."""
+        """Record a step's checksum, or None if it was not sampled. If batches are equal, warn once and return True."""
         if self._is_over or checksum is None:
             return False
         first, workers = self._open.setdefault(step, (checksum, set()))
@@ -30,4 +32,7 @@ class SameBatches:
         del self._open[step]
         self._common.append(checksum)
         self._is_over = len(self._common) == STEPS
-        return self._is_over and len(set(self._common)) >= MIN_BATCHES
+        are_same = self._is_over and len(set(self._common)) >= MIN_BATCHES
+        if are_same:
+            script_warnings.warn("%s", SAME_BATCHES)
+        return are_same

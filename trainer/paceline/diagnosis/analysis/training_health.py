@@ -37,6 +37,7 @@ class TrainingHealth:
             self.same_loss.stop()
         for row in rows:
             if self.same_loss.add(worker, row.step, row.loss):
+                script_warnings.warn("%s", SAME_LOSS)
                 self._suspect_same_batches(SAME_LOSS)
             if self._same_batches.add(worker, row.step, row.inputs):
                 self._suspect_same_batches(SAME_BATCHES)
@@ -45,7 +46,6 @@ class TrainingHealth:
             self._update()
 
     def _suspect_same_batches(self, message: str) -> None:
-        script_warnings.warn("%s", message)
         self._logged.add(HealthReason.SAME_BATCHES)
         self._of_batches = self._of_batches or [HealthWarning(HealthReason.SAME_BATCHES, message)]
         self._update()

@@ -4,6 +4,7 @@ A thread reads the main thread's stack, so the script runs no code for this. Whe
 shows in that stack too. Its file is rewritten in each period, and removed once the process trains or has succeeded.
 """
 
+import logging
 import os
 import signal
 import threading
@@ -15,6 +16,7 @@ from pathlib import Path
 import torch.distributed as dist
 from torch.utils.data import get_worker_info
 
+from paceline.base._torch.fail_safe import TURNED_OFF
 from paceline.base.files import private_writing
 from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis.observe.settings import Settings
@@ -30,6 +32,7 @@ RANK_VARIABLES = (
     ("SLURM_LOCALID", "SLURM_PROCID", "SLURM_NTASKS"),
     ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
 )
+log = logging.getLogger("paceline")
 
 
 class StartWatch:
@@ -56,18 +59,20 @@ class StartWatch:
     def _run(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
         has_written = False
-        with suppress(Exception):  # Measuring never affects the script, and the rank's log has its own warning.
+        try:
             while not self._is_over.wait(PERIOD) and get_worker_info() is None:
                 record = self._read()
                 if record is None:
                     continue
-                with suppress(OSError):
+                with suppress(OSError):  # The rank's log has the warning about a folder that cannot be written.
                     if record.rank is None and self._others_train():
                         break  # It is a launcher or a helper, and would never train.
                     self._file.parent.parent.mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
                     self._file.parent.mkdir(private_writing.FOLDER, exist_ok=True)
                     has_written = True
                     private_writing.replace(self._file, json_line(record))
+        except Exception as error:
+            log.warning(TURNED_OFF, "the start", error)
         if has_written:
             with suppress(OSError):
                 self._file.unlink()

@@ -156,7 +156,7 @@ class ScriptHooks:
         if self._counts and not autograd.is_in_backward():
             self._clock.follow_thread()
         self._listener.step_begins(optimizer, self._counts)
-        self._probe.weights.step_begins(optimizer, may_sample=self._counts and not autograd.is_in_backward())
+        self._probe.weights.step_begins(optimizer, autograd.is_in_backward())
         if self._clock.is_training_thread() and self._clock.phase not in ("data", "backward"):
             self._passes.is_updating = True
             self._clock.enter("apply")

@@ -72,7 +72,7 @@ class WeightSamples:
         self._names: dict[int, str] = {}  # By a parameter's id.
         self._wrappers = WeakKeyDictionary[DistributedDataParallel, _Replica]()
         self._counts = Counter[str]()  # Of the DDP models, by their groups.
-        self._updated = set[str]()  # The keys of the DDP models that have been updated since the last sample.
+        self._sampled: dict[str, int] = {}  # The step of each DDP model's latest sample.
         self._pass_at = 0.0
         self._discarded = 0
         self._passes = deque[_Pass](maxlen=100)
@@ -97,23 +97,27 @@ class WeightSamples:
             self._wrappers[wrapper] = _Replica(f"{group}/{self._counts[group]}", name, frozenset(map(id, parameters)))
 
     @fail_safe("the weights")
-    def step_begins(self, optimizer: Optimizer, may_sample: bool) -> None:
-        """Note any optimizer's step. `may_sample` is True if it ends a step, and no other update is in progress."""
+    def step_begins(self, optimizer: Optimizer, is_in_backward: bool) -> None:
+        """Note any optimizer's step, and sample what is due. Within a backward pass, other updates may be half done.
+
+        A DDP model is sampled only when it is about to be updated, because a script may change a finished one.
+        """
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = set(map(id, trained_parameters(optimizer)))
             self._process = os.getpid()
             finalize(optimizer, self._check_discarded, optimizer.param_groups).atexit = False
-        is_due = may_sample and (self._steps in EARLY_STEPS or self._steps % PERIOD_STEPS == 0)
+        if is_in_backward:
+            return
+        is_due = self._steps in EARLY_STEPS or (self._steps and self._steps % PERIOD_STEPS == 0)
         for wrapper, replica in list(self._wrappers.items()):
-            if is_due and replica.key in self._updated:
-                self._updated.discard(replica.key)
-                self._sample(wrapper, replica)
-            if replica.key not in self._updated and not replica.ids.isdisjoint(self._optimizers[optimizer]):
-                self._updated.add(replica.key)
+            if replica.ids.isdisjoint(self._optimizers[optimizer]):
+                continue
+            self._has_local_steps |= not wrapper.require_backward_grad_sync
+            if is_due and self._sampled.get(replica.key) != self._steps:
+                self._sampled[replica.key] = self._steps
                 self._has_local_steps |= ddp.lets_replicas_differ(wrapper)
-            elif replica.key in self._updated:
-                self._has_local_steps |= not wrapper.require_backward_grad_sync
-        if may_sample and time.perf_counter() >= self._pass_at:
+                self._sample(wrapper, replica)
+        if time.perf_counter() >= self._pass_at:
             self._check_all()
 
     def step_ended(self) -> None:

@@ -256,7 +256,7 @@ def one_line(status: Status) -> str:
 def summary(result: Result) -> list[str]:
     """Return the lines that are printed at the end of a run."""
     when = "in" if result.result == "Succeeded" else "after"
-    health = [each.message for each in answers.displayable(result.health)]
+    health = [each.message for each in answers.displayable(tuple(result.health_warnings))]
     beside = f", with {formatting.counted(len(health), 'warning')} about the training's health" if health else ""
     lines = [
         f"{result.result} {when} {result.duration_seconds:.1f} s{beside}",
