@@ -113,6 +113,14 @@ def test_every_caller_gives_the_same_cause_and_line(name: str, tmp_path: Path, m
         ), caller
 
 
+@pytest.mark.parametrize(("count", "differs"), [(-1, False), (0, False), (4, True), (10, True)])
+def test_only_a_possible_parameter_count_means_different_models(count: int, differs: bool) -> None:
+    text = f"DDP expects same model across all ranks, but Rank 0 has 6 params, while rank 1 has inconsistent {count} params."
+    found = explain([Process(0, end=failure.end_of(raised(RuntimeError(text))))])
+    assert ("different parameters" in found.message) == differs
+    assert found.workers == ((0,) if differs else ())
+
+
 def test_printed_error_keeps_its_type_and_first_line(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("\nraise ValueError('the size must be even\\nOtherError: see the guide')")
     start = Start(

@@ -47,6 +47,13 @@ LOST_PEER = Symptom(
 )
 TIMED_OUT = Symptom("timed_out", (OF_COLLECTIVES, "timed out|timing out|timeout"), is_victim=True)
 MISSED_PEER = Symptom("missed_peer", (r"\A(\w+\.)*Dist(Store|Network)Error|monitoredBarrier",), is_victim=True)
+# DDP refuses a model without parameters, so such a count is from a buffer that the collective has never filled.
+UNFINISHED_COMPARISON = Symptom(
+    "unfinished_comparison",
+    (r"DDP expects same model across all ranks.* inconsistent (0|-\d+) params",),
+    "DDP's comparison of the ranks' models did not complete, after a timeout or a failure of the backend",
+    is_victim=True,
+)
 LOADER_KILLED = Symptom(
     "loader_killed", (LOADER, "is killed by signal: Killed"), "a process of its DataLoader was killed"
 )
@@ -98,6 +105,7 @@ SYMPTOMS = (
         ("Expected to mark a variable ready only once",),
         "DDP got a parameter's gradient twice, as with reentrant activation checkpoints; set use_reentrant=False",
     ),
+    UNFINISHED_COMPARISON,
     Symptom(
         "different_models",
         ("DDP expects same model across all ranks|in this process with sizes .* appears not to match",),

@@ -56,7 +56,8 @@ def end_of(error: BaseException) -> ProcessEnd:
     lacked = symptoms.HOST if isinstance(error, MemoryError) else end.lacked
     # Only torch's own errors make a victim, also where the script has raised another while it handled one.
     lost_peer = any(broken_ring(each) for each in (error, error.__cause__ or error.__context__) if each)
-    is_victim = (lost_peer or end.symptom == symptoms.MISSED_PEER.name) and not lacked
+    missed_peer = end.symptom in (symptoms.MISSED_PEER.name, symptoms.UNFINISHED_COMPARISON.name)
+    is_victim = (lost_peer or missed_peer) and not lacked
     return replace(end, line=line, call=call, is_victim=is_victim, lacked=lacked, untested_torch=untested)
 
 
