@@ -121,6 +121,14 @@ def test_only_a_possible_parameter_count_means_different_models(count: int, diff
     assert found.workers == ((0,) if differs else ())
 
 
+@pytest.mark.parametrize(
+    ("step", "advice"), [(0, "the optimizer's state"), (1, "earlier steps"), (None, "earlier steps")]
+)
+def test_advice_for_a_full_gpu_depends_on_the_step(step: int | None, advice: str) -> None:
+    end = failure.end_of(raised(out_of_memory("2.00 GiB", "78.00 GiB", "512.00 MiB")))
+    assert explain([Process(0, step=step, end=end)]).message.endswith(advice)
+
+
 def test_printed_error_keeps_its_type_and_first_line(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("\nraise ValueError('the size must be even\\nOtherError: see the guide')")
     start = Start(

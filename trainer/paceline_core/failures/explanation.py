@@ -87,7 +87,7 @@ class _Job:
         is_killed = end.lost_loader or (end.code in KILLED and not end.error)
         if end.lacked or (is_killed and first.memory and first.memory.growing(on_device=False)):
             cause = FailureCause.OUT_OF_MEMORY
-            text += f": {_lack_of_memory(first.memory, end)}"
+            text += f": {_lack_of_memory(first.memory, end, first.step)}"
         elif is_killed and first.memory is not None:
             text += f", possibly for lack of memory: {memory.after_kill(first.memory)}"
         if first.rank is not None and same[1:]:
@@ -214,7 +214,7 @@ class _Job:
         return Explanation(cause, text, _ranks(culprits), _ranks(victims), _nodes(culprits), first.step, line or None)
 
 
-def _lack_of_memory(status: MemoryStatus | None, end: ProcessEnd) -> str:
+def _lack_of_memory(status: MemoryStatus | None, end: ProcessEnd, step: int | None) -> str:
     """Return the clause about a process that has run out of memory, with the allocator's sizes if they are known."""
     on_device = end.lacked == symptoms.DEVICE
     if end.device_memory is None:
@@ -225,6 +225,8 @@ def _lack_of_memory(status: MemoryStatus | None, end: ProcessEnd) -> str:
         return f"{text}; {memory.after_kill(status, on_device)}"
     if reserved - in_use >= asked:
         return f"{text}, so the reserve is fragmented; set PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+    if step == 0:  # An optimizer allocates its state in the first step.
+        return f"{text}; use smaller batches, or shard the model and the optimizer's state"
     if status is not None and status.is_device_level:
         return f"{text}; {memory.after_kill(status, on_device)}"
     return f"{text}; use smaller batches, or keep fewer tensors from earlier steps"
