@@ -17,7 +17,7 @@ from paceline.diagnosis.probe.sample_totals import SampleTotals
 from paceline.diagnosis.probe.stack_sampler import Sample
 from paceline_core.diagnosis import account
 from paceline_core.diagnosis.measurements import Work
-from paceline_core.diagnosis.samples import Part, select
+from paceline_core.diagnosis.samples import Activity, Part, select
 from tests.support import simulated_device
 
 # The seconds are on the virtual clock, and so large that real time does not matter.
@@ -87,6 +87,26 @@ def test_host_time_costs_only_while_the_device_idles(idle):
     taken = totals.take()
     assert sum(select(taken.divided_lines(), [Part.STEP]).values()) == idle
     assert account.of([taken], []).device_idle == pytest.approx(idle / 20)
+
+
+@pytest.mark.parametrize(
+    ("leaf", "is_busy"),
+    [
+        (Site(Owner.TORCH, "torch.cuda", "__init__.py", 1, "synchronize"), True),
+        (Site(Owner.TORCH, "torch.cuda.streams", "streams.py", 1, "Event.synchronize"), True),
+        (Site(Owner.USER, "__main__", "train.py", 2, "fetch", "synchronize"), True),
+        (Site(Owner.USER, "__main__", "train.py", 2, "synchronize"), False),
+    ],
+    ids=["device", "event", "native method", "the user's function"],
+)
+def test_synchronizing_with_another_stream_is_not_idle_time(leaf, is_busy):
+    stack = (Site(Owner.USER, "__main__", "train.py", 1, "main"), leaf)
+    samples = [Sample(at, at, 1, stack, "forward", is_device_idle=True) for at in range(10)]
+    totals = SampleTotals(100)
+    totals.add(Step([("forward", 0)], 10, device=object()), Work(10), samples, (), {})
+    taken = totals.take()
+    assert any(line.activity is Activity.LAUNCHING for line in taken.lines) != is_busy
+    assert account.of([taken], []).device_idle == pytest.approx(0 if is_busy else 1)
 
 
 @pytest.mark.parametrize("where", ["training", "thread", "fork", "capture"])

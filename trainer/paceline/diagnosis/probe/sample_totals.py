@@ -53,7 +53,7 @@ class SampleTotals:
         self._phases = summed(self._phases, work.phases())
         self._is_on_device = queued.device is not None
         first_forward = next((start for phase, start in queued.marks if phase == "forward"), 0.0)
-        for sample in samples:
+        for sample in map(_with_other_streams, samples) if self._is_on_device else samples:
             reading = stack_rules.read(sample.stack, sample.has_gradients)
             phase = Phase.WAIT if reading.wait else _phase(_settled(sample, queued), first_forward, pauses)
             self._learn(reading, sample, PARTS[phase])
@@ -117,6 +117,11 @@ class SampleTotals:
 
     def _python_share(self, key: object) -> float:
         return self._ran_python[key] / self._seen[key] if self._seen[key] >= MIN_SAMPLES else 0.0
+
+
+def _with_other_streams(sample: Sample) -> Sample:
+    """Count the device as busy while the host synchronizes with it. The sampler asks only the training's stream."""
+    return sample._replace(is_device_idle=False) if stack_rules.awaits_device(sample.stack) else sample
 
 
 def _settled(sample: Sample, step: Step) -> Sample:

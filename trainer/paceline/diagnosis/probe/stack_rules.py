@@ -63,6 +63,16 @@ def awaits_loader(stack: Sequence[Site]) -> bool:
     return _is_in(stack, known_frames.AWAITS_BATCH) and not _has(stack, HANDOVER)
 
 
+def awaits_device(stack: Sequence[Site]) -> bool:
+    """Return True if a thread is in the `synchronize` of a device, a stream or an event."""
+    if not stack:
+        return False
+    leaf = stack[-1]
+    # The methods of torch.Stream and torch.Event are native, and have no frame.
+    function = leaf.function if leaf.owner is Owner.TORCH else leaf.callee
+    return function.rpartition(".")[2] == "synchronize"
+
+
 @lru_cache(maxsize=4096)
 def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
     """Interpret a stack."""
