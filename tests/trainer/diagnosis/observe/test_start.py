@@ -10,6 +10,7 @@ from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import FOLDER, StartRecord
+from paceline.diagnosis.stalls import own_stacks
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.failures.states import ProcessEnd
 from tests.support.observed_jobs import result, script, start
@@ -57,6 +58,17 @@ def test_start_that_moves_gets_no_note_and_one_that_stalls_gets_the_stacks() -> 
     notes = StartNotes(300, now=0)
     assert notes.update([at(7, 0, 2, seconds=500), at(8, 1, 2, seconds=5), at(1, stage="launcher")], now=600) is None
     assert 'File "/code/train.py", line 7' in notes.update([at(7, 0, 1, seconds=301)], now=900)
+
+
+@pytest.mark.parametrize("depth", [1, 20, 100])
+def test_slow_import_is_placed_at_the_scripts_line(depth: int) -> None:
+    importing = [("<frozen importlib._bootstrap>", 1178, "_find_and_load")] * 5
+    frames = [*importing, ("/lib/site-packages/torch/_dynamo/utils.py", 9, "<module>")] * depth
+    stacks = own_stacks.select({1: [*frames, ("/code/train.py", 7, "<module>")]}, 1)
+    record = StartRecord("alone", 0, 1, IdleReport(301, 301, stacks, False))
+    logged = StartNotes(300, now=0).update([record], now=400)
+    assert "worker-0 is at train.py:7" in logged
+    assert "importlib" not in logged
 
 
 def test_files_of_earlier_jobs_and_of_restarted_ranks_are_ignored(tmp_path) -> None:

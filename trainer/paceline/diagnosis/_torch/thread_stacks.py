@@ -82,7 +82,7 @@ def line_at(code: CodeType, offset: int) -> int:
 
 def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
     """Return the innermost line of the user's code, or else of any, and the name of what it waits in."""
-    own = next((index for index, (file, _, _) in enumerate(frames) if _is_users(file)), None)
+    own = next((index for index, (file, _, _) in enumerate(frames) if is_users(file)), None)
     below = frames[:own]
     calls = [CALLS[function] for _, _, function in frames if function == AWAITS_BATCH]
     calls += [function for file, _, function in reversed(below) if file.endswith(COLLECTIVES[:2])]
@@ -94,7 +94,7 @@ def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
 def calling_line() -> str:
     """Return the innermost line of the user's code in this thread, or "" if there is none."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and not _is_users(frame.f_code.co_filename):
+    while frame is not None and not is_users(frame.f_code.co_filename):
         frame = frame.f_back
     return "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)[-80:]}:{frame.f_lineno}"
 
@@ -110,7 +110,8 @@ def arguments_of(thread: int, function: str, names: Sequence[str]) -> list[objec
 
 
 @lru_cache(maxsize=1024)
-def _is_users(file: str) -> bool:
+def is_users(file: str) -> bool:
+    """Return True if this file is the user's own code, and not a library's."""
     return file.startswith(f"{PACKAGE}examples/") or not (LIBRARY.search(file) or file.startswith(PACKAGE))
 
 

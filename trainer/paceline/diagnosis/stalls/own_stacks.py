@@ -12,6 +12,7 @@ from paceline.diagnosis.stalls.stacks import Stacks
 
 PACKAGE = f"{Path(__file__).parents[2]}/"
 STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+IMPORTLIB = "<frozen importlib."
 # The parts of Paceline in which the training thread blocks only on other processes.
 WAITS = tuple(
     PACKAGE + part
@@ -38,7 +39,17 @@ def select(threads: Mapping[int, Sequence[Frame]], training_thread: int) -> Stac
         for thread, frames in threads.items()
         if thread != training_thread and (files := _files(frames)) and not files[-1].startswith(PACKAGE)
     ]
-    return stacks.read([threads[training_thread], *dict.fromkeys(others)])
+    return stacks.read([_shortened(frames) for frames in (threads[training_thread], *dict.fromkeys(others))])
+
+
+def _shortened(frames: Sequence[Frame]) -> list[Frame]:
+    """Return the innermost frames without importlib's. They include the user's line, however deep the stack is."""
+    frames = [frame for frame in frames if not frame[0].startswith(IMPORTLIB)]
+    kept = frames[: stacks.MAX_FRAMES]
+    own = next((frame for frame in frames if thread_stacks.is_users(frame[0])), None)
+    if own is not None and own not in kept:
+        kept[-1] = own
+    return kept
 
 
 def parse_dump(text: str) -> dict[int, list[Frame]]:
