@@ -175,6 +175,7 @@ images: ## build the images with buildah, podman or docker (see images/build)
 tools: ## install what `make test-cluster` needs, to run single tests by hand (needs root and Go)
 	@tests/cluster/cluster install prometheus chromium fonts-liberation fish zsh gcc g++ libc6-dev
 	@tests/cluster/cluster s3
+	@tests/cluster/cluster grafana
 
 cluster: $(READY) ## a real Kubernetes on this machine with Paceline in it and a first training (needs root and Go)
 	@tests/cluster/start

@@ -12,6 +12,8 @@ All dashboards need the recording rules (charts/paceline/rules/paceline.yaml).
 *Many workers.* Hidden variables find the ten slowest workers once per refresh, and graphs select them by name. With
 10,000 workers, ranking them at every point of a graph takes seconds.
 
+*Scrape intervals.* Every query has a minimum step, from which Grafana derives `$__rate_interval`; see `RESOLUTION`.
+
 *No data.* An empty panel says when it would have data: only in some modes (`Presence.modes`), only on GPUs, or only
 after a failure.
 

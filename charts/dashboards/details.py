@@ -1,103 +1,22 @@
-"""Detail rows of the training dashboard: progress, GPUs, learning, servers, embedding tables, safety."""
+"""Detail rows of the training dashboard: gradients, local steps, servers, embedding tables, safety."""
 
 from charts.dashboards.panels import coloured, heatmap, lines
-from charts.dashboards.queries import CHOSEN, NAMESPACES, Presence, Target, mean, of, rate, total
+from charts.dashboards.queries import FIXED, Presence, Target, averaged, mean, of, rate, spread, total
 from paceline_core.reporting import palette
 
 APPLY = "paceline_server_apply_seconds"
 PULL = "paceline_server_pull_seconds"
 PULL_LATENCY = "paceline_worker_pull_latency_seconds"
+STALENESS, LIMIT = of("paceline_server_worker_staleness_steps"), of("paceline_server_max_staleness_steps")
 RESTARTS = of("training_role_reason:paceline_training_restarts_total:max")
 
 
-def _spread(metric: str) -> tuple[Target, ...]:
-    """Return a gauge's maximum, median and minimum over all workers, and the selected worker's value."""
-    every = of(metric)
-    return (
-        Target(f"max({every})", "highest"),
-        Target(f"quantile(0.5, {every})", "median"),
-        Target(f"min({every})", "lowest"),
-        Target(f"max({of(metric, CHOSEN)})", "worker $worker"),
-    )
-
-
-def _gpu(metric: str, scale: str = "") -> Target:
-    """Return a DCGM metric of the workers. Without honorLabels, Prometheus prefixes its labels with `exported_`."""
-    plain, renamed = (f'{p}{NAMESPACES},{p}pod=~"$training-worker-.+"' for p in ("", "exported_"))
-    return Target(f"({metric}{{{plain}}} or {metric}{{{renamed}}}){scale}", "{{pod}} {{exported_pod}} GPU {{gpu}}")
-
-
-GPU = (
-    lines(
-        "GPU utilisation",
-        "Fraction of time that the GPU was busy.",
-        "percentunit",
-        _gpu("DCGM_FI_DEV_GPU_UTIL", " / 100"),
-        presence=Presence.DCGM,
-    ),
-    lines(
-        "Multiprocessors",
-        "Fraction of time that the streaming multiprocessors were active. More precise than utilisation.",
-        "percentunit",
-        _gpu("DCGM_FI_PROF_SM_ACTIVE"),
-        presence=Presence.DCGM,
-    ),
-    lines(
-        "Tensor cores",
-        "Fraction of time that the tensor cores were active.",
-        "percentunit",
-        _gpu("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE"),
-        presence=Presence.DCGM,
-    ),
-    lines(
-        "GPU errors",
-        "XID of the last error that the driver reported; 0 means none.",
-        "none",
-        _gpu("DCGM_FI_DEV_XID_ERRORS"),
-        presence=Presence.DCGM,
-        width=12,
-    ),
-    lines(
-        "Device memory of worker $worker",
-        "Memory that PyTorch has allocated and reserved on the selected worker's device.",
-        "bytes",
-        Target(f"max by (state) ({of('paceline_worker_device_memory_bytes', CHOSEN)})", "{{state}}"),
-        presence=Presence.GPU,
-        width=12,
-    ),
-)
-PROGRESS = (
-    lines(
-        "Steps",
-        "Steps completed by the workers. Flat lines mean a stall.",
-        "none",
-        *_spread("paceline_worker_step"),
-        presence=Presence.WORKERS,
-        runbook="PacelineStalled",
-    ),
-    lines(
-        "Samples per second",
-        "Samples read from paceline.shard, summed over all workers.",
-        "cps",
-        Target(rate(of("paceline_worker_samples_total")), "all workers"),
-        presence=Presence.DETAILED,
-    ),
-    lines(
-        "Loss",
-        "The last finite loss of the workers.",
-        "none",
-        *_spread("paceline_worker_loss"),
-        presence=Presence.REPORTED,
-        from_zero=False,
-        runbook="PacelineNonFiniteGradients",
-    ),
-)
-LEARNING = (
+GRADIENTS = (
     lines(
         "Gradient norm",
         "L2 norm of each worker's gradients, sampled every 5 seconds.",
         "none",
-        *_spread("paceline_worker_gradient_norm"),
+        *spread("paceline_worker_gradient_norm"),
         presence=Presence.DETAILED,
     ),
     lines(
@@ -121,7 +40,19 @@ LEARNING = (
         "Gradients per second, by their staleness in updates on arrival.",
         "cps",
         Target(rate(of("paceline_server_gradient_staleness_steps_bucket"), "le"), "{{le}}"),
-        buckets=True,
+        presence=Presence.STALENESS,
+        runbook="PacelineStalenessHigh",
+    ),
+    lines(
+        "Staleness by worker",
+        "Updates applied since the worker received its parameters, smoothed, for the ten stalest workers. A gradient "
+        "above the limit is rejected.",
+        "none",
+        Target(
+            f"max by (worker) ({STALENESS}) and on (worker) topk(10, {averaged(STALENESS, FIXED)}) and on () {LIMIT}",
+            "worker {{worker}}",
+        ),
+        Target(f"max({LIMIT})", "limit"),
         presence=Presence.STALENESS,
         runbook="PacelineStalenessHigh",
     ),

@@ -1,12 +1,13 @@
 """The fleet dashboard: phases, goodput, stragglers and restarts of all trainings."""
 
-from charts.dashboards.layout import Dashboard, Row, Variable, restarts
+from charts.dashboards.layout import NAMESPACE, Dashboard, Row, restarts
 from charts.dashboards.panels import GREEN, RED, YELLOW, coloured, lines, link, override, stat, steps, table
 from charts.dashboards.queries import NAMESPACES, WHOLE, Presence, Target, within
 from paceline_core.reporting import palette
 
 ACTIVE = within("training:paceline_active:group")
 PHASE = f"max by (namespace, training, phase) ({within('paceline_training_phase')})"
+MODE = f"max by (namespace, training, mode) ({within('paceline_training_info')})"
 GOODPUT = f"{within('training:paceline_goodput:ratio1h')} and on (namespace, training) {ACTIVE}"
 COST = f"max by (namespace, training, worker, cause) ({within('paceline_server_straggler_cost_ratio')})"
 PENDING = (
@@ -86,7 +87,7 @@ TRAININGS = (
         "Trainings",
         "All trainings. Select one to open its dashboard.",
         {"namespace": "Namespace", "training": "Training", "mode": "Mode", "phase": "Phase"},
-        Target(f"max by (namespace, training, mode) ({within('paceline_training_info')})"),
+        Target(f"{MODE} or on (namespace, training) {ACTIVE}"),  # A local run has no operator to report its mode.
         Target(f"{PHASE} == 1"),
         Target(_each(within("paceline_training_progress_ratio")), "Progress", unit="percentunit"),
         Target(_each(GOODPUT), "Goodput", unit="percentunit"),
@@ -164,7 +165,8 @@ HISTORY = (
         "Finished",
         "Trainings in all namespaces that finished in the selected time range, by result.",
         "none",
-        Target(f"sum by (result) (increase(paceline_trainings_finished_total{WHOLE}))", "{{result}}"),
+        # `increase` extrapolates, so it returns fractions.
+        Target(f"round(sum by (result) (increase(paceline_trainings_finished_total{WHOLE})))", "{{result}}"),
         now=True,
         presence=Presence.FINISHED,
         width=8,
@@ -193,16 +195,7 @@ DASHBOARD = Dashboard(
     name="fleet",
     title="Fleet",
     description="All trainings: phases, goodput, stragglers and restarts.",
-    variables=(
-        Variable(
-            "namespace",
-            "Namespace",
-            "Namespaces with trainings in the selected time range.",
-            Target(f"group by (namespace) (last_over_time(paceline_training_info{WHOLE}))", presence=Presence.OPERATOR),
-            label="namespace",
-            every=True,
-        ),
-    ),
+    variables=(NAMESPACE,),
     rows=(
         Row("Now", NOW),
         Row("Trainings", TRAININGS),

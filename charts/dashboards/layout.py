@@ -2,10 +2,9 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from charts.dashboards.panels import DATASOURCE, DOCS, Json, Panel
-from charts.dashboards.queries import Target, counted
+from charts.dashboards.queries import RESOLUTION, WHOLE, Presence, Target, counted
 
 WIDTH = 24
 BUILT_IN = {"type": "grafana", "uid": "-- Grafana --"}
@@ -46,6 +45,20 @@ class Variable:
         if self.hidden:
             return every | {"hide": 2, "multi": True, "skipUrlSync": True}
         return every | {"allValue": ".*"} if self.every else {"includeAll": False}
+
+
+NAMESPACE = Variable(
+    "namespace",
+    "Namespace",
+    "Namespaces with trainings in the selected time range. All includes series without a namespace.",
+    Target(
+        f"group by (namespace) (last_over_time(paceline_training_info{WHOLE})"
+        f' or last_over_time(paceline_build_info{{namespace!=""}}{WHOLE}))',
+        presence=Presence.OPERATOR,
+    ),
+    label="namespace",
+    every=True,
+)
 
 
 @dataclass(frozen=True)
@@ -97,11 +110,19 @@ class Dashboard:
             "refresh": "30s",
             "time": {"from": "now-1h", "to": "now"},
             "timezone": "browser",
-            "links": _links(),
+            "links": [*self._other_dashboards(), *_manual()],
             "annotations": {"list": [_alerts(), *(mark.json() for mark in self.marks)]},
-            "templating": {"list": [_datasource(), *(v.json() for v in self.variables)]},
+            "templating": {"list": [_datasource(), *(v.json() for v in self.variables), _resolution()]},
             "panels": list(_rows(self.rows)),
         }
+
+    def _other_dashboards(self) -> Iterator[Json]:
+        """Yield links that pass on the namespace only where it means the same: the operator has its own."""
+        for name in ("training", "fleet", "operator"):
+            if name != self.name:
+                kept = ["datasource", "resolution", *([] if "operator" in (name, self.name) else ["namespace"])]
+                url = f"/d/paceline-{name}?" + "&".join(f"${{{variable}:queryparam}}" for variable in kept)
+                yield {"type": "link", "title": name.title(), "url": url, "icon": "dashboard", "keepTime": True}
 
 
 def restarts(*matchers: str) -> Mark:
@@ -141,18 +162,30 @@ def _datasource() -> Json:
     return {"type": "datasource", "name": "datasource", "label": "Data source", "query": "prometheus"}
 
 
+def _resolution() -> Json:
+    choices = ("2s", "15s", RESOLUTION)
+    return {
+        "type": "custom",
+        "name": "resolution",
+        "label": "Resolution",
+        "description": "Least time between the points of a graph. Rates are averaged over four times as long. "
+        "Choose a shorter one only if Prometheus scrapes at least that often.",
+        "query": ",".join(choices),
+        "current": {"text": RESOLUTION, "value": RESOLUTION},
+        "options": [{"text": each, "value": each, "selected": each == RESOLUTION} for each in choices],
+    }
+
+
 def _alerts() -> Json:
     shown = {"enable": True, "hide": True, "iconColor": "blue"}
     return {"name": "Annotations & Alerts", "type": "dashboard", "builtIn": 1, "datasource": BUILT_IN} | shown
 
 
-def _links() -> list[Json]:
+def _manual() -> list[Json]:
     def page(title: str, url: str) -> Json:
         return {"type": "link", "title": title, "url": url, "icon": "doc", "targetBlank": True}
 
-    others: dict[str, Any] = {"type": "dashboards", "title": "Paceline", "tags": ["paceline"], "asDropdown": True}
     return [
-        others | {"keepTime": True, "includeVars": True},
         page("Concepts", f"{DOCS}/concepts.md"),
         page("Monitoring", f"{DOCS}/monitoring.md"),
         page("Runbooks", f"{DOCS}/runbooks/README.md"),

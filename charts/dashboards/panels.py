@@ -1,7 +1,7 @@
 """Panel types as Grafana JSON. All share one data source, and each has a description and a unit."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from charts.dashboards.queries import Presence, Target
@@ -10,6 +10,8 @@ Json = dict[str, Any]
 DOCS = "docs"  # The chart replaces this prefix with monitoring.docsUrl.
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 GREEN, YELLOW, RED = "green", "yellow", "red"
+# Grafana shows `noValue` in an empty panel, but also in each empty cell, legend or tooltip. This keeps it out of those.
+GAPS = {"matcher": {"id": "byRegexp", "options": "/.*/"}, "properties": [{"id": "noValue", "value": "-"}]}
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,7 @@ class Panel:
             "targets": [self._target(index, target) for index, target in enumerate(self.targets)],
             "fieldConfig": {
                 "defaults": {"unit": self.unit, "noValue": self.presence.otherwise, **self.defaults},
-                "overrides": list(self.overrides),
+                "overrides": [GAPS, *self.overrides],
             },
             "options": dict(self.options),
             "transformations": list(self.transformations),
@@ -52,7 +54,7 @@ class Panel:
 
     def _target(self, index: int, target: Target) -> Json:
         legend = target.legend or "__auto"
-        shared = {"refId": _letter(index), "datasource": DATASOURCE, "editorMode": "code"}
+        shared = {"refId": _letter(index), "datasource": DATASOURCE, "editorMode": "code", "interval": "$resolution"}
         return {**shared, "expr": target.expr, "legendFormat": legend, "range": True, **self.query}
 
 
@@ -62,19 +64,29 @@ def stat(
     unit: str,
     *targets: Target,
     now: bool = False,
-    names: bool = False,
     **settings: Any,
 ) -> Panel:
-    """Return a stat panel with the last value in range, the current value (`now`), or the legend (`names`)."""
+    """Return a stat panel with the last value in range, or the current value (`now`)."""
     options = {
         "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},
-        "textMode": "name" if names else "auto",
+        # The mode `auto` hides the name of a single series.
+        "textMode": "value_and_name" if any(target.legend for target in targets) else "value",
         "colorMode": "value" if "defaults" in settings else "none",
         "graphMode": "none",
     }
-    query = {"instant": True, "range": False} if now or names else {}
+    query = {"instant": True, "range": False} if now else {}
     size: dict[str, Any] = {"width": 4, "height": 4} | settings
     return Panel("stat", title, description, unit, targets, **size, options=options, query=query)
+
+
+def words(title: str, description: str, label: str, target: Target, **settings: Any) -> Panel:
+    """Return a stat panel with the current values of a label.
+
+    It reads the label as a table's column, because the text mode `name` would leave an empty panel blank.
+    """
+    panel = stat(title, description, "string", target, now=True, **settings)
+    column = {"calcs": ["lastNotNull"], "fields": f"/^{label}$/", "values": True}
+    return replace(panel, options={**panel.options, "reduceOptions": column}, query={**panel.query, "format": "table"})
 
 
 def lines(
@@ -105,10 +117,8 @@ def lines(
     return Panel("timeseries", title, description, unit, targets, **settings, options=options, defaults=defaults)
 
 
-def heatmap(
-    title: str, description: str, unit: str, target: Target, *, buckets: bool = False, **settings: Any
-) -> Panel:
-    """Return a heatmap with one row per series, or per histogram bucket if `buckets` is set."""
+def heatmap(title: str, description: str, unit: str, target: Target, **settings: Any) -> Panel:
+    """Return a heatmap with one row per histogram bucket."""
     options = {
         "calculate": False,
         "cellGap": 1,
@@ -116,12 +126,13 @@ def heatmap(
         "color": {"mode": "scheme", "scheme": "Oranges", "steps": 64, "min": 0},
         "filterValues": {"le": 1e-9},
         "legend": {"show": True},
-        "rowsFrame": {"layout": "auto" if buckets else "unknown"},
+        "rowsFrame": {"layout": "auto"},
         "tooltip": {"mode": "single", "yHistogram": False},
         "yAxis": {"axisPlacement": "left", "unit": "none", "decimals": 0},
     }
-    query = {"format": "heatmap"} if buckets else {}
-    return Panel("heatmap", title, description, unit, (target,), **settings, options=options, query=query)
+    return Panel(
+        "heatmap", title, description, unit, (target,), **settings, options=options, query={"format": "heatmap"}
+    )
 
 
 def table(
@@ -133,7 +144,8 @@ def table(
     **settings: Any,
 ) -> Panel:
     """Return a table with one row per set of `labels` and one column per target that has a legend."""
-    values = {f"Value #{_letter(index)}": target.legend for index, target in enumerate(targets)}
+    names = [f"Value #{_letter(index)}" for index in range(len(targets))] if len(targets) > 1 else ["Value"]
+    values = {name: target.legend for name, target in zip(names, targets, strict=True)}
     headings = dict(labels) | {name: legend for name, legend in values.items() if legend}
     columns = {
         "excludeByName": dict.fromkeys(["Time", *(name for name, legend in values.items() if not legend)], True),
@@ -156,8 +168,8 @@ def table(
 
 
 def link(title: str, variables: str) -> Json:
-    """Return a link to the training dashboard that keeps the data source and time range."""
-    url = "/d/paceline-training?${datasource:queryparam}&${__url_time_range}"
+    """Return a link to the training dashboard that keeps the data source, the resolution and the time range."""
+    url = "/d/paceline-training?${datasource:queryparam}&${resolution:queryparam}&${__url_time_range}"
     return {"title": title, "url": f"{url}&{variables}"}
 
 

@@ -19,6 +19,10 @@ LAGGING, EACH, SLOWEST, TYPICAL = (f'worker=~"${name}"' for name in ("lagging", 
 STEP, WHOLE = "[$__rate_interval]", "[$__range]"  # Windows: per graph point, and the whole time range.
 FIXED = f"{WHOLE} @ end()"  # The whole time range, identical at every graph point.
 TWO_SCRAPES = "[2m]"  # A change shows only between two samples, and Prometheus scrapes once a minute by default.
+# Grafana's window for a rate is at least four times a query's minimum step. That must hold two scrapes a minute apart,
+# also if one is late. Without a minimum step, Grafana assumes a scrape every 15 s, and the window is one minute.
+RESOLUTION = "40s"
+MANY = 16  # With more workers, a graph of all of them shows only the extremes and the median.
 EXAMPLE = {  # Variable values for running a query outside Grafana.
     "namespace": ".*",
     "training": "digits",
@@ -43,11 +47,13 @@ class Presence(Enum):
     DETAILED = (ALL, "Only at level Detailed")
     REPORTED = (ALL, "The script reports no loss")
     ROUNDS = (WAITING, f"Nobody waits in {modes.NOT_WAITING}")
-    FEW = (WAITING, "Nobody waits, or there are more than 256 workers")
     STALENESS = (LATE, f"Only in {modes.either(lambda mode: mode.knobs.rejects_late)}")
     MERGES = (MERGING, f"Only in {modes.either(lambda mode: mode.knobs.local is not None)}")
     SERVERS = (WITH_SERVERS, "Only with parameter servers")
     STRAGGLER = (NO_MODE, "No straggler")
+    SLOW = (NO_MODE, "None found")
+    WARNED = (NO_MODE, "None reported")
+    CROWD = (NO_MODE, f"Only with more than {MANY} workers")
     SAVES = (NO_MODE, "Only with spec.checkpoint")
     TABLES = (NO_MODE, "Only with embedding tables on servers")
     PULLS = (NO_MODE, "Only with embedding tables on servers, at level Detailed")
@@ -101,10 +107,18 @@ def increase(series: str, *labels: str, window: str = STEP) -> str:
     return total(f"increase({series}{window})", *labels)
 
 
-def mean(histogram: str, *labels: str) -> str:
+def mean(histogram: str, *labels: str, matcher: str = "", window: str = STEP) -> str:
     """Return the mean observation of the selected training's histogram."""
-    observed, count = (rate(of(f"{histogram}_{part}"), *labels) for part in ("sum", "count"))
+    matchers = [matcher] if matcher else []
+    observed, count = (rate(of(f"{histogram}_{part}", *matchers), *labels, window=window) for part in ("sum", "count"))
     return f"{observed} / ({count} > 0)"
+
+
+def latency(workers: str = "", window: str = STEP) -> str:
+    """Return each worker's mean gradient latency. At level Aggregated, server 0 reports for the workers."""
+    scraped = mean("paceline_worker_gradient_latency_seconds", "worker", matcher=workers, window=window)
+    reported = of("paceline_server_worker_gradient_latency_seconds", 'stat="mean"', *filter(None, [workers]))
+    return f"({scraped} or {averaged(reported, window)})"
 
 
 def averaged(series: str, window: str = WHOLE) -> str:
@@ -123,6 +137,17 @@ def per_step(phases: str = "", workers: str = "", by: str = "worker", window: st
 def own(workers: str = "", window: str = STEP) -> str:
     """Return seconds per step, excluding the phases that wait for other processes."""
     return per_step('phase!~"wait|receive"', workers, window=window)
+
+
+def spread(metric: str) -> tuple[Target, ...]:
+    """Return a gauge's maximum, median and minimum over all workers, and the selected worker's value."""
+    every = of(metric)
+    return (
+        Target(f"max({every})", "highest"),
+        Target(f"quantile(0.5, {every})", "median"),
+        Target(f"min({every})", "lowest"),
+        Target(f"max({of(metric, CHOSEN)})", "worker $worker"),
+    )
 
 
 def counted(counter: str) -> Target:

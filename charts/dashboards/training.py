@@ -1,8 +1,9 @@
 """The training dashboard: health, slow workers and their causes. Less common details are collapsed."""
 
-from charts.dashboards import details, diagnosis
-from charts.dashboards.layout import Dashboard, Mark, Row, Variable, restarts
+from charts.dashboards import details, diagnosis, gpus, overview
+from charts.dashboards.layout import NAMESPACE, Dashboard, Mark, Row, Variable, restarts
 from charts.dashboards.queries import (
+    MANY,
     NAMESPACES,
     TRAINING,
     TWO_SCRAPES,
@@ -11,30 +12,20 @@ from charts.dashboards.queries import (
     Target,
     averaged,
     counted,
+    latency,
     of,
     own,
     within,
 )
 
-MANY = 256  # workers; a heatmap with more rows is unreadable
+LATENCY = latency(window=WHOLE)
 LAG_SHARE = averaged(of("training_worker:paceline_lag_share:ratio5m"))
 OWN = own(window=WHOLE)
 KNOWN = f"last_over_time({within('paceline_training_info')}{WHOLE})"
 SCRAPED = f"last_over_time({within('paceline_build_info')}{WHOLE})"  # there is no operator in a local run
 
 CHOICES = (
-    Variable(
-        "namespace",
-        "Namespace",
-        "Namespaces with trainings in the selected time range. All includes series without a namespace.",
-        Target(
-            f"group by (namespace) (last_over_time(paceline_training_info{WHOLE})"
-            f' or last_over_time(paceline_build_info{{namespace!=""}}{WHOLE}))',
-            presence=Presence.OPERATOR,
-        ),
-        label="namespace",
-        every=True,
-    ),
+    NAMESPACE,
     Variable(
         "training",
         "Training",
@@ -63,8 +54,8 @@ HIDDEN = (
     Variable(
         "each",
         "Each worker",
-        f"Every worker that causes waiting, or none if there are more than {MANY}.",
-        Target(f"{LAG_SHARE} and on () (count({LAG_SHARE}) <= {MANY})", presence=Presence.FEW),
+        f"Every worker or, among more than {MANY}, the five with the highest and the lowest gradient latency.",
+        Target(f"{LATENCY} and on () (count({LATENCY}) <= {MANY}) or topk(5, {LATENCY}) or bottomk(5, {LATENCY})"),
         label="worker",
         hidden=True,
     ),
@@ -99,17 +90,16 @@ NOT_FINITE = Mark(
 DASHBOARD = Dashboard(
     name="training",
     title="Training",
-    description="One training: is it healthy, which worker makes the others wait, and why.",
+    description="One training: is it healthy, is it progressing, who is slow, and why.",
     variables=(*CHOICES, *HIDDEN),
     rows=(
-        Row("What slows it down?", diagnosis.FINDINGS),
-        Row("Is it healthy?", diagnosis.HEALTHY),
-        Row("Is it progressing?", details.PROGRESS),
-        Row("Who is slow?", diagnosis.SLOW),
+        Row("Is it healthy?", overview.HEALTHY),
+        Row("Is it progressing?", overview.PROGRESSING),
+        Row("Who is slow?", (*overview.SLOW, *diagnosis.WAITING)),
         Row("Why?", diagnosis.WHY),
         Row("Why? Details", diagnosis.MORE, collapsed=True),
-        Row("GPUs", details.GPU, collapsed=True),
-        Row("Is it learning?", details.LEARNING, collapsed=True),
+        Row("GPUs", gpus.GPUS, collapsed=True),
+        Row("Gradients", details.GRADIENTS, collapsed=True),
         Row("Local steps", details.MERGING, collapsed=True),
         Row("Servers", details.SERVING, collapsed=True),
         Row("Embedding tables", details.TABLES, collapsed=True),

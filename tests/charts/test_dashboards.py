@@ -20,14 +20,14 @@ from charts.dashboards.layout import Dashboard
 from paceline.diagnosis.telemetry import metrics as trainer
 from paceline_core.reporting.metric_series import Metric, MetricKind
 from paceline_operator.observability import metrics as operator
+from tests.observability.dcgm import DEFAULT_COUNTERS
 
 ROOT = Path(__file__).parents[2]
 RULES = yaml.safe_load((ROOT / "charts/paceline/rules/paceline.yaml").read_text())["groups"]
 RECORDED = [rule["record"] for group in RULES for rule in group["rules"] if "record" in rule]
 ALERTS = {rule["alert"] for group in RULES for rule in group["rules"] if "alert" in rule}
 # Of NVIDIA's DCGM exporter. Prometheus puts `exported_` before a label that it adds itself.
-GPU = ("DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_PROF_SM_ACTIVE", "DCGM_FI_PROF_PIPE_TENSOR_ACTIVE", "DCGM_FI_DEV_XID_ERRORS")
-GPU_LABELS = {"gpu", "exported_namespace", "exported_pod"}
+GPU_LABELS = {"UUID", "gpu", "exported_namespace", "exported_pod"}
 SCRAPE_LABELS = {"namespace", "pod", "node"}
 FIRING_LABELS = {"alertname", "alertstate", "severity", "training", "worker", "namespace"}
 NAME = r"\b(?:(?:[a-z_]+:)?(?:paceline_|DCGM_)[\w:]*|ALERTS\w*)"
@@ -70,7 +70,7 @@ def series(metric: Metric, constant: set[str]) -> dict[str, tuple[MetricKind, se
 def known() -> dict[str, set[str]]:
     """The labels of all series that there are, those of a recorded one after its name's first part."""
     recorded = {name: {*name.partition(":")[0].split("_"), "namespace"} for name in RECORDED}
-    gpus = dict.fromkeys(GPU, SCRAPE_LABELS | GPU_LABELS)
+    gpus = dict.fromkeys(DEFAULT_COUNTERS, SCRAPE_LABELS | GPU_LABELS)
     return (
         {name: labels for name, (_, labels) in declared().items()}
         | recorded
@@ -232,9 +232,9 @@ def test_promtool_accepts_every_query(tmp_path: Path) -> None:
 
 def test_only_conditional_panels_are_optional() -> None:
     all_queries = list(queries())
-    assert {q.panel for q in all_queries if q.optional} >= {"GPU utilisation", "Retries", "Cost of the straggler"}
+    assert {q.panel for q in all_queries if q.optional} >= {"GPU utilisation", "Retries", "Slow worker"}
     assert {q.panel for q in all_queries if q.optional} >= {"Pull latency", "Rows per second", "Load by server"}
-    assert not any(q.optional for q in all_queries if q.panel in ("Gradient latency", "Rounds", "Staleness by worker"))
+    assert not any(q.optional for q in all_queries if q.panel in ("Lag by worker", "Rounds", "Staleness by worker"))
 
 
 @pytest.mark.cluster

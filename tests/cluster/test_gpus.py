@@ -27,7 +27,9 @@ from tests.cluster.conftest import (
     wait_for,
 )
 from tests.cuda import mock
+from tests.observability import dcgm
 from tests.observability.prometheus import Api
+from tests.observability.replay import recent, replayed
 from tests.support.charts_monitoring import snippet
 from tests.support.script_edits import edited
 
@@ -117,6 +119,24 @@ def test_gpu_example_survives_a_lost_pod_and_names_a_slow_device(
     trainings.apply(on_mock(name))
     assert final_weights(trainings, name) == disturbed
     assert trainings.status(name)["failures"] == []
+
+
+def test_dashboard_names_each_gpu_by_its_rank(prometheus: Api, trainings: Trainings, tmp_path: Path) -> None:
+    manifest = on_mock("gpu-allreduce")
+    container_of(manifest)["command"].append("--steps=100000")
+    trainings.apply(manifest)
+    query = f'paceline_worker_info{{namespace="{trainings.namespace}"}}'
+    wait_for(lambda: len(prometheus.ask(query)) == len(WORKERS), "all workers to be scraped", 600)
+    exported = []
+    for ordinal in range(2):
+        pod = f"gpu-allreduce-worker-{ordinal}"
+        from_driver = "import torch; print(*torch.cuda._raw_device_uuid_nvml())"
+        for index, uuid in enumerate(trainings.kubectl("exec", pod, "--", "python", "-c", from_driver).split()):
+            exported += dcgm.gpu(uuid, index, trainings.namespace, pod, value=60 + 2 * ordinal + index)
+    with replayed(tmp_path, [*recent(prometheus, 60), *exported]) as replay:
+        page = replay.opened("training", namespace=trainings.namespace, training="gpu-allreduce")
+        shown = {field.name: field.texts[-1] for field in page.panel("GPU temperature").fields}
+    assert shown == {f"worker {rank}": f"6{rank} °C" for rank in WORKERS}
 
 
 def test_command_example_resumes_to_torchruns_weights(prometheus: Api, trainings: Trainings) -> None:

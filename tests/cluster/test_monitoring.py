@@ -34,9 +34,10 @@ from tests.cluster.conftest import (
     training,
     wait_for,
 )
-from tests.observability import browser, grafana
+from tests.observability import browser, checks, grafana
 from tests.observability.drawing import PICTURES, Page
 from tests.observability.prometheus import Api
+from tests.observability.replay import INTERVALS, SCRAPES, Replay, recent, replayed
 from tests.observability.runs import SLOW, SLOW_BY_ITSELF, WORKERS, script
 from tests.support.charts_chart import CHART
 from tests.support.charts_monitoring import snippet
@@ -56,7 +57,7 @@ UNSEEN = {  # only when something went wrong, or after 15 minutes
 
 @dataclass(frozen=True)
 class Watched:
-    """A Prometheus, and the trainings that it watches since then, in Unix time."""
+    """A Prometheus, and the trainings that it watches since a Unix time."""
 
     api: Api
     trainings: Trainings
@@ -64,7 +65,7 @@ class Watched:
 
     def training(self, name: str) -> grafana.Viewer:
         """The dashboard of one of them."""
-        return grafana.opened(self.api, "training", self.since, namespace=self.trainings.namespace, training=name)
+        return grafana.opened(self.api, "training", namespace=self.trainings.namespace, training=name, resolution="15s")
 
 
 @pytest.fixture(scope="module")
@@ -141,29 +142,57 @@ def test_operator_series_carry_the_trainings_namespace(watched: Watched) -> None
     assert watched.api.ask('{exported_namespace!=""}') == []
 
 
+def missing(viewer: grafana.Viewer) -> list[str]:
+    """Return the queries that apply to a dashboard's trainings, and have no data."""
+    modes = {MODES[viewer.values["training"]]} if "training" in viewer.values else set(MODES.values())
+    return viewer.unanswered(lambda presence: bool(modes & presence.modes) or presence is Presence.STRAGGLER)
+
+
+@pytest.fixture(scope="module")
+def replay(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replay]:
+    """The cluster's series at real scrape intervals, from the moment at which all have appeared."""
+    for name in MODES:
+        grafana.until_answered(lambda name=name: missing(watched.training(name)))
+    for name in ("fleet", "operator"):
+        grafana.until_answered(lambda name=name: missing(grafana.opened(watched.api, name, resolution="15s")))
+    with replayed(tmp_path_factory.mktemp("replay"), recent(watched.api, 2 * SCRAPES)) as started:
+        yield started
+
+
+def every_view(replay: Replay, namespace: str, interval: int = 60) -> list[grafana.Viewer]:
+    trainings = [replay.opened("training", interval, namespace=namespace, training=name) for name in MODES]
+    return [*trainings, replay.opened("fleet", interval, namespace=namespace), replay.opened("operator", interval)]
+
+
+@pytest.mark.parametrize("interval", INTERVALS)
+def test_every_applicable_query_has_data_at_real_scrape_intervals(
+    watched: Watched, replay: Replay, interval: int
+) -> None:
+    assert [
+        query for view in every_view(replay, watched.trainings.namespace, interval) for query in missing(view)
+    ] == []
+
+
+def test_dashboards_have_plain_cells_and_links_that_lead_to_data(watched: Watched, replay: Replay) -> None:
+    _, *views = every_view(replay, watched.trainings.namespace)
+    for view in views:
+        checks.tables_and_stats_are_plain(view)
+        linked = checks.dashboard_links(view)
+        assert {each.dashboard.name for each in [view, *linked]} == {"training", "fleet", "operator"}
+        # A link without a training opens the first, which may be that of an earlier test.
+        ours = [each for each in linked if each.values.get("training", "ring") in MODES]
+        assert [query for each in ours for query in missing(each)] == []
+
+
 @pytest.mark.parametrize("name", MODES)
-def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> None:
-    def wanted(presence: Presence) -> bool:
-        return MODES[name] in presence.modes or presence is Presence.STRAGGLER
-
-    grafana.until_answered(lambda: watched.training(name).unanswered(wanted))
-
-
-@pytest.mark.parametrize("name", ["fleet", "operator"])
-def test_fleet_and_operator_dashboard_queries_return_data(watched: Watched, name: str) -> None:
-    wanted = lambda presence: bool(presence.modes) or presence is Presence.STRAGGLER  # noqa: E731
-    grafana.until_answered(lambda: grafana.opened(watched.api, name, watched.since).unanswered(wanted))
-
-
-@pytest.mark.parametrize("name", MODES)
-def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, name: str) -> None:
-    page, table = watched.training(name), "Who makes the others wait"
+def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, replay: Replay, name: str) -> None:
+    page, table = replay.opened("training", training=name), "Who makes the others wait"
     worker, share, _ = page.shown(table, "Share of all waiting")[0]
     assert worker == SLOW
     assert share > 0.8
     ((worker, _, labels),) = page.shown(table, "Cost")
     assert (worker, labels["cause"]) == (SLOW, "compute")
-    nodes = {labels["worker"]: labels["node"] for _, _, labels in page.shown(table, "")}
+    nodes = {row["Worker"]: row["Node"] for row in page.panel(table).rows}
     (pod,) = [p for p in watched.trainings.pods(name) if p["metadata"]["name"] == f"{name}-worker-{SLOW}"]
     assert nodes[SLOW] == pod["spec"]["nodeName"]
 
@@ -172,7 +201,8 @@ def test_dashboard_lists_the_straggler_first_with_its_node(watched: Watched, nam
 @pytest.mark.parametrize("name", ["fleet", "operator"])
 def test_fleet_and_operator_dashboards_render(watched: Watched, name: str, tmp_path: Path) -> None:
     picture = Path(PICTURES or tmp_path, f"dashboard-{name}.png")
-    Page(grafana.opened(watched.api, name, watched.since), time.time()).picture(picture)
+    now = time.time()
+    Page(grafana.opened(watched.api, name, round(now - watched.since), now, resolution="2s")).picture(picture)
     assert picture.stat().st_size > 50_000
 
 
@@ -366,6 +396,9 @@ def test_command_is_measured_and_restarts_in_place_after_a_lost_pod(watched: Wat
     query = 'paceline_worker_gradient_latency_seconds_count{training="own"} > 0'
     expected = {(str(rank), f"own-worker-{rank // 2}") for rank in range(4)}
     wait_for(lambda: {(each["worker"], each["pod"]) for each, _ in watched.api.ask(query)} == expected, "all ranks")
+    page = lambda: grafana.opened(watched.api, "training", 60, training="own", resolution="2s")  # noqa: E731
+    wait_for(lambda: len(page().panel("Gradient latency").curves) == 4 and page().panel("Slow worker").fields, "graphs")
+    checks.first_screen_names(page(), "3")
     assert "worker-3 makes the others wait" in paceline("top", "own", "-n", trainings.namespace)
     assert "worker-3" in paceline("stacks", "own", "-n", trainings.namespace)
 

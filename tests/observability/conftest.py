@@ -1,7 +1,6 @@
 """Fixtures that run a training in each mode at once, with a Prometheus that scrapes them."""
 
 import shutil
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -18,14 +17,16 @@ from tests.trainer.conftest import run
 
 __all__ = ["run"]
 RUNS = (
-    Asked("waits", "Synchronous", "compute", servers=2),
+    Asked("waits", "Synchronous", "compute", workers=4),
     Asked(
         "async",
         "Asynchronous",
         "compute",
         more={"parameterServer": {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}},
+        workers=4,
     ),
-    Asked("ring", "AllReduce", "data"),
+    Asked("ring", "AllReduce", "data", workers=4),
+    Asked("clean-ring", "AllReduce", workers=2),
     Asked("clean", "Synchronous", servers=2, more={"checkpoint": {"everySteps": 20}}, has_table=True),
 )
 MIN_STEPS = 50
@@ -33,15 +34,14 @@ MIN_STEPS = 50
 
 @dataclass(frozen=True)
 class Watched:
-    """The trainings, by name, and their Prometheus; `since` is when they began, in Unix time."""
+    """The trainings, by name, and their Prometheus."""
 
     trainings: dict[str, Training]
     prometheus: Api
-    since: float
 
     def dashboard(self, training: str, **chosen: str) -> Viewer:
-        """The dashboard of one of them."""
-        return grafana.opened(self.prometheus, "training", self.since, namespace=".*", training=training, **chosen)
+        """The dashboard of one of them, at a resolution that has a point soon."""
+        return grafana.opened(self.prometheus, "training", training=training, resolution="15s", **chosen)
 
 
 @pytest.fixture(scope="session")
@@ -64,7 +64,6 @@ def watched(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         api = stack.enter_context(prometheus(folder, configured(folder, addresses)))
         for each in running:
             each.go()
-        begun = time.time()
         wait_for(lambda: api.all_up(len(addresses)), "all targets to be up")
         wait_for(lambda: api.ask(f"min(paceline_worker_step) > {MIN_STEPS}"), "the first steps of all")
-        yield Watched({each.asked.name: each for each in running}, api, begun)
+        yield Watched({each.asked.name: each for each in running}, api)

@@ -1,22 +1,19 @@
-"""Renders a dashboard as a picture, from Grafana's queries and the charts of Paceline's own pages.
+"""Draws the manual's pictures of a dashboard, with the texts of Grafana's library and the charts of Paceline's pages.
 
-Unlike in Grafana, panels are stacked, areas are drawn as lines, and values are not coloured.
+They show what the open panels contain, not how Grafana lays them out.
 """
 
 import os
 import re
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 
 from markupsafe import Markup
 
-from charts.dashboards import filled
 from charts.dashboards.layout import Row
 from charts.dashboards.panels import Panel
-from paceline.diagnosis.reports import formatting, rendering
+from paceline.diagnosis.reports import rendering
 from paceline.diagnosis.reports.charts import axes, svg_chart
 from paceline.diagnosis.reports.charts.downsampling import Point
 from paceline.diagnosis.reports.charts.svg_chart import Chart, Line
@@ -25,7 +22,6 @@ from paceline_core.reporting import palette
 from tests.observability.browser import BROWSER
 from tests.observability.grafana import Viewer
 
-RATE, STEP_SECONDS = "8s", 2.0  # $__rate_interval where targets are asked every 2 s; between the points of a graph
 COLOURS = 8
 TWO_COLUMNS = """<style>
 main { max-width: 1800px; } main section { display: grid; grid-template-columns: 1fr 1fr; gap: 0 28px; align-items: start; }
@@ -37,29 +33,22 @@ PICTURES = os.environ.get("PACELINE_PICTURES")  # a folder to keep pictures in
 
 @dataclass(frozen=True)
 class Page:
-    """A dashboard from `viewer.since` until now."""
+    """A dashboard whose time range has a fixed end."""
 
     viewer: Viewer
-    until: float
-
-    @cached_property
-    def values(self) -> dict[str, str]:
-        """Return the values of the variables, including Grafana's own."""
-        seconds = f"{self.until - self.viewer.since:.0f}s"
-        return {**self.viewer.values, "__rate_interval": RATE, "__range": seconds}
 
     def curves(self, title: str) -> Curves:
         """Return the curves of the graph with this title."""
-        (panel,) = (panel for row in self.viewer.dashboard.rows for panel in row.panels if panel.title == title)
-        return self._curves(panel)
+        curves = self.viewer.panel(title).curves
+        return {name: [Point(at - self._since, v, v, v) for at, v in curve] for name, curve in curves.items()}
 
     def marks(self) -> dict[str, float]:
         """Return each annotation's text, with the seconds until it first appeared."""
-        times = {}
-        for mark in self.viewer.dashboard.marks:
-            for labels, points in self._asked(mark.target.expr):
-                times[_legend(mark.title, labels)] = points[0].time
-        return times
+        return {_legend(title, labels): points[0][0] - self._since for title, (labels, points) in self.viewer.marks()}
+
+    @property
+    def _since(self) -> float:
+        return self.viewer.until - self.viewer.seconds
 
     def html(self) -> str:
         """The whole page."""
@@ -72,7 +61,7 @@ class Page:
             phase="dashboard",
             tone="plain",
             headline=self._headline(),
-            tiles=[(panel.title, self._stat(panel)) for panel in stats],
+            tiles=[(panel.title, ", ".join(self.viewer.panel(panel.title).texts)) for panel in stats],
             sections=[section for row in rows for section in self._sections(row)],
         )
         return text.replace("</head>", TWO_COLUMNS)
@@ -95,65 +84,28 @@ class Page:
     def _sections(self, row: Row) -> Sequence[Section]:
         charts = [self._chart(panel) for panel in row.panels if panel.kind in ("timeseries", "heatmap")]
         tables = [self._table(panel) for panel in row.panels if panel.kind == "table"]
-        return [*tables, *([Section(row.title, charts=charts)] if charts else [])]
-
-    def _curves(self, panel: Panel) -> Curves:
-        curves: Curves = {}
-        for target in panel.targets:
-            for labels, points in self._asked(target.expr):
-                curves[_legend(filled(target.legend, **self.values), labels)] = points
-        return curves
-
-    def _asked(self, expr: str) -> list[tuple[dict[str, str], list[Point]]]:
-        series = self.viewer.api.curves(filled(expr, **self.values), self.viewer.since, self.until, STEP_SECONDS)
-        return [(labels, [Point(at - self.viewer.since, v, v, v) for at, v in values]) for labels, values in series]
+        return [*([Section(row.title, charts=charts)] if charts else []), *tables]
 
     def _chart(self, panel: Panel) -> Chart:
-        curves, title = self._curves(panel), filled(panel.title, **self.values)
+        curves, title = self.curves(panel.title), self.viewer.filled(panel.title)
         if not curves:
             return Chart(f"{title}: {panel.presence.otherwise}", Markup(""))
         values = [point.mean for points in curves.values() for point in points]
         up = _axis(panel.unit, values)
         drawn = [Line(name, _style(name, at), points) for at, (name, points) in enumerate(curves.items())]
-        across = axes.durations(self.until - self.viewer.since, ticks=6, exact=True)
-        return svg_chart.lines(title, across, up, [*drawn, *self._lines(up)], _tell(panel.unit))
+        across = axes.durations(self.viewer.seconds, ticks=6, exact=True)
+        return svg_chart.lines(title, across, up, [*drawn, *self._lines(up)], "{:.4g}".format)
 
     def _lines(self, up: axes.Scale) -> list[Line]:
         """Upright ones where something happened."""
         ends = (up.low, up.high)
         return [Line(text, "w7", [Point(at, end, end, end) for end in ends]) for text, at in self.marks().items()]
 
-    def _stat(self, panel: Panel) -> str:
-        samples = [sample for target in panel.targets for sample in self._now(target.expr, target.legend)]
-        if panel.options["textMode"] == "name":
-            return ", ".join(name for name, _ in samples) or panel.presence.otherwise
-        if panel.unit == "dateTimeFromNow":
-            return (
-                f"in {formatting.duration(samples[0][1] / 1000 - time.time())}" if samples else panel.presence.otherwise
-            )
-        named = len(samples) > 1 or any("{{" in target.legend for target in panel.targets)
-        texts = [f"{name} {_tell(panel.unit)(value)}" if named else _tell(panel.unit)(value) for name, value in samples]
-        return ", ".join(texts) or panel.presence.otherwise
-
-    def _now(self, expr: str, legend: str) -> list[tuple[str, float]]:
-        return [(_legend(legend, labels), value) for labels, value in self.viewer.api.ask(filled(expr, **self.values))]
-
     def _table(self, panel: Panel) -> Section:
-        """A row for each answer to the first query; those to the others are in the rows whose labels they share."""
-        rows = list[dict[str, str]]()
-        for target in panel.targets:
-            for labels, value in self.viewer.api.ask(filled(target.expr, **self.values)):
-                if target is panel.targets[0]:
-                    rows.append(dict(labels))
-                for row in rows:
-                    if all(row.get(name, text) == text for name, text in labels.items()):
-                        row |= labels | {target.legend: _tell(target.unit)(value)}
-        headings = panel.transformations[-1]["options"]["renameByName"]
-        names = [heading if name.startswith("Value") else name for name, heading in headings.items()]
+        shown = self.viewer.panel(panel.title)
+        rows = [list(row.values()) for row in shown.rows]
         text = "" if rows else panel.presence.otherwise
-        return Section(
-            panel.title, text, head=[*headings.values()], rows=[[cells.get(n, "") for n in names] for cells in rows]
-        )
+        return Section(panel.title, text, head=[field.name for field in shown.fields], rows=rows)
 
 
 def _legend(text: str, labels: dict[str, str]) -> str:
@@ -173,7 +125,3 @@ def _axis(unit: str, values: Sequence[float]) -> axes.Scale:
         if min(values) >= 0
         else axes.values(min(values), greatest)
     )
-
-
-def _tell(unit: str) -> Callable[[float], str]:
-    return {"s": formatting.duration, "percentunit": "{:.0%}".format}.get(unit, "{:.4g}".format)

@@ -18,7 +18,6 @@ from tests.control_plane.control_plane import free_ports
 from tests.support.charts_monitoring import RULES, snippet
 from tests.support.script_edits import edited
 
-STEP_SECONDS = 5  # between the points of a graph
 Sample = tuple[dict[str, str], float]
 Curve = tuple[dict[str, str], list[tuple[float, float]]]  # Unix times and values
 
@@ -47,17 +46,13 @@ class Api:
         assert not answer.get("warnings"), f"{path} {parameters}: {answer['warnings']}"
         return answer["data"]
 
-    def ask(self, expr: str) -> list[Sample]:
-        """Evaluate an expression now, and return the labels and value of each series that is finite."""
-        data = self.get("query", query=expr)
+    def ask(self, expr: str, at: float | None = None) -> list[Sample]:
+        """Evaluate an expression now or at a Unix time, and return the labels and value of each finite series."""
+        data = self.get("query", query=expr, time=at or time.time())
         results = [data["result"]] if data["resultType"] == "scalar" else [s["value"] for s in data["result"]]
         labels = [{}] if data["resultType"] == "scalar" else [s["metric"] for s in data["result"]]
         values = [float(value) for _, value in results]
         return [(label, value) for label, value in zip(labels, values, strict=True) if math.isfinite(value)]
-
-    def graph(self, expr: str, since: float) -> list[Sample]:
-        """Evaluate an expression since a Unix time, and return each series' labels and last finite value."""
-        return [(labels, values[-1][1]) for labels, values in self.curves(expr, since, time.time(), STEP_SECONDS)]
 
     def curves(self, expr: str, since: float, until: float, step: float) -> list[Curve]:
         """Labels, and times with finite values, of each series that has some."""

@@ -19,7 +19,7 @@ torch.set_num_threads(1)
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-data = torch.utils.data.TensorDataset(torch.randn(8 * {WORKERS} * {STEPS}, 32))
+data = torch.utils.data.TensorDataset(torch.randn(8 * 4 * {STEPS}, 32))
 batches = paceline.shard(torch.utils.data.DataLoader(data, batch_size=8))
 BEFORE
 model, optimizer = paceline.distribute(model, optimizer, total_steps={STEPS})
@@ -76,6 +76,7 @@ class Asked:
     servers: int = 1
     more: dict[str, Any] = field(default_factory=dict)
     has_table: bool = False
+    workers: int = WORKERS
 
 
 class Training:
@@ -84,7 +85,7 @@ class Training:
     def __init__(self, folder: Path, plan: Asked, text: str = "", *options: str) -> None:
         self.asked, self._folder = plan, folder
         policy = {"startTimeoutSeconds": 300}
-        whole = manifest(["python", "train.py"], plan.mode, WORKERS, plan.servers, runPolicy=policy, **plan.more)
+        whole = manifest(["python", "train.py"], plan.mode, plan.workers, plan.servers, runPolicy=policy, **plan.more)
         whole["metadata"]["name"] = plan.name
         folder.mkdir()
         slow = ["--slow", f"worker-{SLOW}={plan.slow}:{LATE * 1000:g}ms"] if plan.slow else []
@@ -109,7 +110,7 @@ class Training:
     def ready(self) -> bool:
         """Return True once all workers wait for the common start."""
         self._runs()
-        return len(list(self._folder.glob("ready-*"))) == WORKERS
+        return len(list(self._folder.glob("ready-*"))) == self.asked.workers
 
     def go(self) -> None:
         """Let it begin."""

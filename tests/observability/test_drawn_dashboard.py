@@ -62,8 +62,7 @@ def page(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pa
         training.go()
         begun = time.time()
         wait_for(lambda: time.time() > begun + ENDS, "everything to happen")
-        viewer = grafana.opened(api, "training", begun, namespace=".*", training=plan.name)
-        yield Page(viewer, time.time())
+        yield Page(grafana.opened(api, "training", ENDS, begun + ENDS, training=plan.name, resolution="2s"))
 
 
 def at(points: list[Point], seconds: float) -> float:
@@ -71,9 +70,8 @@ def at(points: list[Point], seconds: float) -> float:
     return [point.mean for point in points if point.time <= seconds][-1]
 
 
-@pytest.mark.parametrize("title", ["Lag of the top ten workers", "Lag by worker"])
-def test_straggler_appears_and_clears_promptly(page: Page, title: str) -> None:
-    (lag,) = (points for name, points in page.curves(title).items() if name.endswith("1"))
+def test_straggler_appears_and_clears_promptly(page: Page) -> None:
+    lag = page.curves("Lag by worker")["worker 1"]
     assert at(lag, SLOW_FROM - 2) < 0.03
     assert at(lag, SLOW_FROM + SOON) == pytest.approx(0.2, rel=0.3)
     assert at(lag, SLOW_UNTIL + SOON) < 0.03

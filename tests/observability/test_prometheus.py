@@ -2,14 +2,17 @@
 
 import subprocess
 import urllib.request
+from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 import yaml
 
 from charts.dashboards.queries import NO_MODE, Presence, filled
 from tests.cluster.conftest import wait_for
-from tests.observability import grafana
+from tests.observability import checks, grafana
 from tests.observability.conftest import RUNS, Watched
+from tests.observability.replay import INTERVALS, SCRAPES, Replay, recent, replayed
 from tests.observability.runs import LATE, PAUSE, SLOW, TABLE_ROWS, WORKERS
 from tests.support.charts_chart import CHART
 
@@ -41,26 +44,75 @@ def local(presence: Presence) -> bool:
     return bool(presence.modes) and presence is not Presence.OPERATOR
 
 
-@each_training
-def test_training_dashboard_queries_return_data(watched: Watched, name: str) -> None:
+def recorded_for(record: str) -> set[str]:
+    """Return the trainings that have a recorded series."""
+    return {name for name, mode in MODES.items() if mode in RECORDED_IN.get(record, EVERY)}
+
+
+def applying_to(name: str) -> grafana.Wanted:
+    """Return the test for the queries that must have data for a training."""
     (plan,) = (plan for plan in RUNS if plan.name == name)
     special = {
         Presence.STRAGGLER: bool(plan.slow) and plan.mode in ROUNDS,
+        Presence.SLOW: bool(plan.slow) and plan.mode not in ROUNDS,
         Presence.SAVES: "checkpoint" in plan.more,
         Presence.TABLES: plan.has_table,
         Presence.PULLS: plan.has_table,
     }
-
-    def wanted(presence: Presence) -> bool:
-        return (plan.mode in presence.modes and local(presence)) or special.get(presence, False)
-
-    grafana.until_answered(lambda: watched.dashboard(name).unanswered(wanted))
+    return lambda presence: (plan.mode in presence.modes and local(presence)) or special.get(presence, False)
 
 
-@pytest.mark.parametrize("name", ["fleet", "operator"])
-def test_fleet_and_operator_dashboard_queries_succeed(watched: Watched, name: str) -> None:
-    wanted = lambda presence: name == "fleet" and (local(presence) or presence is Presence.STRAGGLER)  # noqa: E731
-    grafana.until_answered(lambda: grafana.opened(watched.prometheus, name, watched.since).unanswered(wanted))
+def in_fleet(presence: Presence) -> bool:
+    return local(presence) or presence is Presence.STRAGGLER
+
+
+@pytest.fixture(scope="module")
+def replay(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replay]:
+    """The trainings' series at real scrape intervals, from the moment at which all have appeared."""
+    for name in MODES:
+        grafana.until_answered(lambda name=name: watched.dashboard(name).unanswered(applying_to(name)))
+    with replayed(tmp_path_factory.mktemp("replay"), recent(watched.prometheus, SCRAPES)) as started:
+        yield started
+
+
+@pytest.mark.parametrize("interval", INTERVALS)
+def test_every_applicable_query_has_data_at_real_scrape_intervals(replay: Replay, interval: int) -> None:
+    for name in MODES:
+        assert replay.opened("training", interval, training=name).unanswered(applying_to(name)) == []
+    assert replay.opened("fleet", interval).unanswered(in_fleet) == []
+    assert replay.opened("operator", interval).unanswered(lambda _: False) == []
+    for record, expr in RECORDED.items():
+        trainings = {labels["training"] for labels, _ in replay.api.ask(expr, replay.ends[interval])}
+        assert trainings == recorded_for(record), record
+    for curve in replay.opened("training", interval, training="ring").panel("Gradient latency").curves.values():
+        assert {later - earlier for (earlier, _), (later, _) in pairwise(curve)} == {40}, "a graph has no gaps"
+
+
+@each_training
+def test_training_dashboard_has_plain_cells_and_labelled_figures(replay: Replay, name: str) -> None:
+    checks.tables_and_stats_are_plain(replay.opened("training", training=name))
+
+
+def test_fleet_dashboard_lists_local_trainings(replay: Replay) -> None:
+    fleet = replay.opened("fleet")
+    checks.tables_and_stats_are_plain(fleet)
+    costs = {row["Training"]: row["Cost of the straggler"] for row in fleet.panel("Trainings").rows}
+    assert {name for name in MODES if costs[name] != "-"} == {"waits", "ring"}
+
+
+@pytest.mark.parametrize("name", ["waits", "async", "ring"])
+def test_first_screen_names_the_slow_worker_and_draws_every_latency(replay: Replay, name: str) -> None:
+    latencies = checks.first_screen_names(replay.opened("training", training=name), SLOW)
+    if MODES[name] in ROUNDS:
+        assert min(latencies, key=latencies.get) == SLOW, "the description says so"
+
+
+@pytest.mark.parametrize("name", ["clean", "clean-ring"])
+def test_first_screen_of_a_healthy_training_names_nobody(replay: Replay, name: str) -> None:
+    page = replay.opened("training", training=name)
+    texts = [page.panel(title).texts for title in ("Phase", "Warnings", "Slow worker")]
+    assert texts == [["Running"], ["None reported"], ["None found"]]
+    assert {row["Cost"] for row in page.panel("Who makes the others wait").rows} == {"-"}
 
 
 def test_every_rule_is_healthy(watched: Watched) -> None:
@@ -75,7 +127,7 @@ def test_every_rule_is_healthy(watched: Watched) -> None:
 
 @pytest.mark.parametrize("record", RECORDED)
 def test_recording_rule_covers_every_applicable_training(watched: Watched, record: str) -> None:
-    wanted = {name for name, mode in MODES.items() if mode in RECORDED_IN.get(record, EVERY)}
+    wanted = recorded_for(record)
     about = lambda expr: {labels["training"] for labels, _ in watched.prometheus.ask(expr)}  # noqa: E731
     wait_for(lambda: about(record) == wanted, f"{record} of {wanted}")
     assert about(RECORDED[record]) == wanted
@@ -124,7 +176,7 @@ def test_asynchronous_slow_worker_is_shown_slow_and_stale(watched: Watched) -> N
     assert worker == SLOW
     assert staleness > 1.5 * others
     assert page.values["worker"] == SLOW
-    assert page.shown("Cost of the straggler") == []
+    assert page.shown("Who makes the others wait", "Cost") == []
 
 
 def test_table_metrics_count_one_pull_and_its_distinct_rows_per_step(watched: Watched) -> None:
@@ -165,12 +217,12 @@ def test_healthy_training_has_no_straggler(watched: Watched) -> None:
 
 
 def test_every_process_is_scraped(watched: Watched) -> None:
-    servers = sum(plan.servers for plan in RUNS)
-    wait_for(lambda: watched.prometheus.all_up(servers + WORKERS * len(RUNS)), "every target to be up")
+    processes = sum(plan.servers + plan.workers for plan in RUNS)
+    wait_for(lambda: watched.prometheus.all_up(processes), "every target to be up")
 
 
 @pytest.mark.parametrize(
-    ("name", "process"), [("waits", "ps-1"), ("waits", "worker-0"), ("async", "ps-0"), ("ring", "coordinator-0")]
+    ("name", "process"), [("clean", "ps-1"), ("waits", "worker-0"), ("async", "ps-0"), ("ring", "coordinator-0")]
 )
 def test_process_metrics_pass_promtool(watched: Watched, name: str, process: str) -> None:
     with urllib.request.urlopen(watched.trainings[name].metrics[process], timeout=10) as answer:

@@ -43,7 +43,7 @@ def recorded(level: Level, *rows: StepRow) -> Instruments:
     rows = rows or (row(),)
     assert all(each.settle() for each in rows)
     step_metrics.export_steps(rows, StepReports(torch.device("cpu")).steps(rows))
-    instruments.set(metrics.INFO, 1, "cpu", "gloo", "2.13", "0.1", "node")
+    instruments.set(metrics.INFO, 1, "cpu", "gloo", "2.13", "0.1", "node", "")
     return instruments
 
 

@@ -135,10 +135,10 @@ def name(device: torch.device) -> str:
 
 
 def uuid(device: torch.device) -> str | None:
-    """Return the identifier by which the driver knows an accelerator, if it has one."""
+    """Return the identifier by which the driver knows an accelerator, as nvidia-smi prints it, if it has one."""
     properties = getattr(module(device), "get_device_properties", None)
     identifier = None if properties is None else getattr(properties(device), "uuid", None)
-    return None if identifier is None else str(identifier)
+    return None if identifier is None else f"GPU-{identifier}"
 
 
 def memory_use(device: torch.device) -> Mapping[str, int]:

@@ -92,6 +92,7 @@ class ObservedRank:
         self._queues_until = time.perf_counter() + BACKLOG_SECONDS
         backend = dist.get_backend() if in_group else ""
         self._software = devices.name(observer.device), str(backend), str(torch.__version__)
+        self._gpu = devices.uuid(observer.device)
         arguments = LogName(rank, world_size, self._settings.observer), threading.get_ident()
         writer = threading.Thread(target=self._write, args=arguments, name="observe", daemon=True)
         writer.start()
@@ -171,7 +172,8 @@ class ObservedRank:
         thread = thread_to_show(training_thread)
         _, idle = watch.poll(thread, True, other_work)
         stacks = own_stacks.select(thread_stacks.of_all_threads(), thread) if self._settings.is_private else None
-        yield Record(steps[:RECORD_STEPS], facts, sampled, idle, self._software if facts else None, stacks=stacks)
+        software, gpu = (self._software, self._gpu) if facts else (None, None)
+        yield Record(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield Record(steps[first : first + RECORD_STEPS])
         if is_last:

@@ -44,6 +44,7 @@ class Record:
     end: ProcessEnd | None = None  # In the last record of a rank that fails.
     worker: dict[str, Any] | None = None  # The facts, as 0.3.0 and earlier wrote them.
     stacks: Any = None  # Of a rank that makes progress too, in a private folder. Readers check them with `stacks.read`.
+    gpu: str | None = None  # The UUID of its GPU, in the records that have `software`.
 
 
 class LogName(NamedTuple):

@@ -24,6 +24,7 @@ class RankMetrics:
         metrics.count_steps(instruments, record.steps)
         instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
         if record.facts is not None and record.software is not None:
-            instruments.set(metrics.INFO, 1, *map(printable, (*record.software, __version__, record.facts.node or "")))
+            labels = *record.software, __version__, record.facts.node or "", record.gpu or ""
+            instruments.set(metrics.INFO, 1, *map(printable, labels))
             if record.facts.throttled is not None:
                 instruments.set(metrics.THROTTLED, record.facts.throttled)

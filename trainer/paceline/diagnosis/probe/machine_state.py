@@ -172,5 +172,5 @@ def _nvml_handle(device: torch.device) -> Any:
     with suppress(pynvml.NVMLError):
         pynvml.nvmlInit()
         if (uuid := devices.uuid(device)) is not None:
-            return pynvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid}")
+            return pynvml.nvmlDeviceGetHandleByUUID(uuid)
     return None

@@ -110,8 +110,8 @@ MEMORY = Metric(
 INFO = Metric(
     "paceline_worker_info",
     G,
-    "Always 1; the labels describe where and how the worker runs.",
-    ("device", "backend", "torch", "version", "node"),
+    "Always 1; the labels describe where and how the worker runs. UUID is its GPU's, as in the DCGM exporter's series.",
+    ("device", "backend", "torch", "version", "node", "UUID"),
     level=DETAILED,
 )
 PULL_LATENCY = Metric(

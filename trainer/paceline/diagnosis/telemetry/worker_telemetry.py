@@ -63,7 +63,7 @@ class WorkerTelemetry(Probe):
         """Export where this worker runs."""
         name = devices.name(device)
         labels = (name, backend, torch.__version__, metrics.installed("paceline"), node or platform.node())
-        self.metrics.set(metrics.INFO, 1, *labels)
+        self.metrics.set(metrics.INFO, 1, *labels, devices.uuid(device) or "")
 
     def clocks_compared(self, offset: float) -> None:
         """Record how many seconds the server's clock is ahead of this one."""

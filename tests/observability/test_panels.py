@@ -1,0 +1,95 @@
+"""What Grafana's library shows for states that no local training reaches, from series that are written out here."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from charts.dashboards import gpus
+from charts.dashboards.queries import MANY
+from tests.observability import checks, dcgm
+from tests.observability.replay import SCRAPES, Replay, Series, replayed
+
+GPUS_PER_POD, CROWD = 8, 100
+
+
+def series(name: str, training: str, value: float = 1, growth: float = 0, **labels: str) -> Series:
+    every = {"__name__": name, "namespace": "ml", "training": training} | labels
+    return every, [value + growth * scrape for scrape in range(SCRAPES)]
+
+
+def written() -> Iterator[Series]:
+    for name in ("ruined", "b", "c"):
+        yield series("paceline_training_phase", name, phase="Failed")
+    yield {"__name__": "paceline_trainings_finished_total", "result": "Failed"}, [0] * 10 + [3] * 10
+    yield series("paceline_training_info", "ruined", mode="AllReduce", level="Detailed")
+    yield series("paceline_server_health_warning", "ruined", reason="WeightsNotFinite")
+    yield series("paceline_server_health_warning", "ruined", reason="SameBatches")
+    alert = {"alertname": "PacelineUnhealthy", "severity": "warning"}
+    yield series("ALERTS", "ruined", alertstate="firing", **alert)
+    yield series("ALERTS_FOR_STATE", "ruined", 0, **alert)
+    for worker in range(CROWD):
+        latency = "paceline_worker_gradient_latency_seconds"
+        yield series(f"{latency}_count", "crowd", growth=1, worker=str(worker))
+        yield series(f"{latency}_sum", "crowd", growth=(worker + 1) / 1000, worker=str(worker))
+        reported = "paceline_server_worker_gradient_latency_seconds"
+        yield series(reported, "aggregated", (worker + 1) / 1000, worker=str(worker), stat="mean")
+    for rank in range(2 * GPUS_PER_POD):
+        pod, local = divmod(rank, GPUS_PER_POD)
+        index = GPUS_PER_POD - 1 - local  # The node's numbers are not the pod's.
+        yield series("paceline_worker_info", "observed", worker=str(rank), UUID=f"GPU-{pod}-{index}")
+        yield from dcgm.gpu(f"GPU-{pod}-{index}", index, "ml", f"job-{pod}-abcde", rank, honor_labels=bool(pod))
+    for pod in range(2):
+        yield series("paceline_worker_info", "older", worker=str(pod))
+        yield from dcgm.gpu(f"GPU-older-{pod}", 3, "ml", f"older-worker-{pod}", pod, honor_labels=bool(pod))
+
+
+@pytest.fixture(scope="module")
+def replay(debians: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replay]:
+    with replayed(tmp_path_factory.mktemp("written"), list(written())) as started:
+        yield started
+
+
+def test_single_series_keeps_its_label(replay: Replay) -> None:
+    fleet = replay.opened("fleet")
+    assert fleet.panel("Phases").texts == ["Failed 3"]
+    assert fleet.panel("Finished").texts == ["Failed 3"]
+
+
+def test_first_screen_shows_the_phase_warnings_and_alerts(replay: Replay) -> None:
+    page = replay.opened("training", training="ruined")
+    assert {"Phase", "Warnings", "Alerts", "Progress", "Steps"} <= set(page.first_screen)
+    assert page.panel("Phase").texts == ["Failed"]
+    assert sorted(page.panel("Warnings").texts) == ["SameBatches", "WeightsNotFinite"]
+    assert page.panel("Mode and level").texts == ["AllReduce, Detailed"]
+    ((alert, severity, age),) = [(row["Alert"], row["Severity"], row["For"]) for row in page.panel("Alerts").rows]
+    assert (alert, severity) == ("PacelineUnhealthy", "warning")
+    assert age.endswith(" years")  # It has fired since the start of Unix time.
+
+
+def test_empty_panels_say_why(replay: Replay) -> None:
+    page = replay.opened("training", training="unknown")
+    assert page.panel("Phase").texts == ["No data"]
+    assert page.panel("Mode and level").texts == ["Only with the operator"]
+    checks.tables_and_stats_are_plain(page)
+
+
+@pytest.mark.parametrize("name", ["crowd", "aggregated"])
+def test_many_workers_show_the_extremes_beside_the_median(replay: Replay, name: str) -> None:
+    assert CROWD > MANY
+    curves = replay.opened("training", training=name).panel("Gradient latency").curves
+    extremes = {f"worker {worker}": (worker + 1) / 1000 for worker in (*range(5), *range(CROWD - 5, CROWD))}
+    assert {name: curve[-1][1] for name, curve in curves.items()} == pytest.approx(extremes | {"median": 0.0505})
+
+
+def test_each_gpu_is_named_by_its_rank(replay: Replay) -> None:
+    page = replay.opened("training", training="observed")
+    ranks = range(2 * GPUS_PER_POD)
+    shown = {field.name: float(field.texts[-1].removesuffix("%")) for field in page.panel("GPU utilisation").fields}
+    assert shown == {f"worker {rank}": rank for rank in ranks}
+    for panel in gpus.GPUS[:-1]:
+        assert len(page.panel(panel.title).curves) == len(ranks), panel.title
+
+
+def test_gpu_without_a_reported_uuid_is_named_by_its_pod(replay: Replay) -> None:
+    fields = replay.opened("training", training="older").panel("GPU temperature").fields
+    assert {f.name: f.texts[-1] for f in fields} == {"older-worker-0, GPU 3": "0 °C", "older-worker-1, GPU 3": "1 °C"}
