@@ -30,7 +30,7 @@ trainer:
 crds:
   # Install the CustomResourceDefinition with the chart, so that upgrades update it.
   enabled: true
-  # Keep the CRD, and so all trainings, on uninstall.
+  # Keep the CRD, and so all trainings, on uninstall, and the roles with which their owners can delete them.
   keep: true
   # Reject changes to a training's pod templates, which the CRD alone cannot validate.
   admissionPolicy: true

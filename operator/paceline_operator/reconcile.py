@@ -183,14 +183,14 @@ class Reconciler:
         links = self._links.follow(key, pods, releases=state.result is not None)
         pods = await _offload(items, in_place.as_reported, pods, links.reports)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
-        observed = replace(observed, linked=links.linked, is_linking=links.is_linking)
+        observed = replace(observed, linked=links.linked, is_linking=links.is_linking, templates=subject.templates)
         if reporting := self._cache.reporting_pod(key):
             last_seen = [p for p in observe.pods([reporting], subject.uid) if p.attempt == state.attempt]
             observed = replace(observed, last_seen=last_seen)
         servers = [p for p in takewhile(lambda p: not p.is_worker, pods) if p.attempt == state.attempt]
         first = _control_server(servers) if state.result is None else None
         world_size = observed.as_started.spec.expected_ranks
-        polled = self._poller.follow(key, first, world_size)
+        polled = self._poller.follow(key, first, world_size, subject.spec.observability.metrics_port)
         progress = training_answer.final_progress(servers, world_size) or polled
         if polled is not None:
             self._reports[key] = (subject.uid, state.attempt), polled

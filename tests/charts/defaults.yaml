@@ -11,8 +11,13 @@ metadata:
 spec:
   failurePolicy: Fail
   matchConditions:
-  - expression: '!oldObject.spec.?runPolicy.?suspend.orValue(false)'
+  - expression: '!oldObject.spec.?runPolicy.?suspend.orValue(false) && oldObject.?status.?phase.orValue('''')
+      != ''Suspended'''
     name: not-suspended
+  - expression: oldObject.?status.?joined.orValue(false) || oldObject.?status.?trained.orValue(false)
+      || oldObject.?status.?phase.orValue('Pending') != 'Pending' && !(oldObject.status.phase
+      == 'Failed' && oldObject.status.?reason.orValue('') in ['InvalidSpec', 'UnsupportedImage'])
+    name: started
   matchConstraints:
     resourceRules:
     - apiGroups:
@@ -206,6 +211,12 @@ rules:
   - paceline.dev
   resources:
   - distributedtrainings/status
+  verbs:
+  - update
+- apiGroups:
+  - paceline.dev
+  resources:
+  - distributedtrainings/finalizers
   verbs:
   - update
 - apiGroups:
@@ -480,6 +491,8 @@ spec:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
@@ -505,6 +518,8 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm

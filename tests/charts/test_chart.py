@@ -45,7 +45,14 @@ def test_crd_follows_the_keep_and_enabled_values() -> None:
     assert {k: v for k, v in kept.items() if k != "metadata"} == {k: v for k, v in crd.crd().items() if k != "metadata"}
     (free,) = of_kind(render({"crds": {"keep": False}}), "CustomResourceDefinition")
     assert "annotations" not in free["metadata"]
+    for keep in (True, False):  # Owners need their roles to delete the trainings that are kept.
+        roles = [role for role in of_kind(render({"crds": {"keep": keep}}), "ClusterRole") if "aggregate" in str(role)]
+        assert ["helm.sh/resource-policy" in role["metadata"].get("annotations", {}) for role in roles] == [keep] * 2
     assert of_kind(render({"crds": {"enabled": False}}), "CustomResourceDefinition") == []
+
+
+def test_chart_accepts_the_switch_of_a_dependency() -> None:
+    assert render({"enabled": True}) == render()
 
 
 def test_namespace_scope_grants_nothing_cluster_wide() -> None:

@@ -10,7 +10,8 @@ import pytest
 import yaml
 
 from paceline_core.lifecycle.launch import Role
-from paceline_operator.objects.pods import METRICS_PORT, Object
+from paceline_core.spec import METRICS_PORT
+from paceline_operator.objects.pods import Object
 from tests.operator.builders import a_spec, a_subject, built_pod
 from tests.support.charts_chart import CHART, of_kind, render
 from tests.support.charts_monitoring import on, only, snippet

@@ -112,8 +112,7 @@ def test_invalid_manifest_is_rejected_with_a_helpful_error(
         ("spec.gradients", {"connections": 2}),
         ("spec.security", {"transport": "Insecure"}),
         ("spec.checkpoint", {"everySteps": 1, "to": "/checkpoints"}),
-        (f"{CONTAINERS}.0.command", ["sleep", "301"]),
-        (f"{CONTAINERS}.0.resources", {"limits": {"cpu": "1"}}),
+        ("spec.workers.template.spec.serviceAccountName", "other"),
     ],
 )
 def test_immutable_fields_cannot_be_changed(namespace: Trainings, path: str, value: Any) -> None:

@@ -22,4 +22,5 @@ def test_no_rbac_right_is_missing_or_unused(cluster: None) -> None:
     if ("", "events", "list") not in used and "CI" not in os.environ:
         pytest.skip("only after all other tests of the cluster, which use every right")
     assert used - rights == set()
-    assert rights - used == set()
+    # Only an admission plugin checks this one, so no request shows it.
+    assert rights - used == {("paceline.dev", "distributedtrainings/finalizers", "update")}

@@ -10,7 +10,7 @@ from typing import Any
 from aiohttp import web
 
 from paceline_core.lifecycle.launch import Launch, Role
-from paceline_operator.objects.pods import METRICS_PORT
+from paceline_core.spec import METRICS_PORT
 from tests.control_plane.admin import Object
 from tests.control_plane.proxy import close
 from tests.support.entrypoints import order_of

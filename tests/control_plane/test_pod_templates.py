@@ -1,4 +1,4 @@
-"""Pod templates as people write them are accepted and survive status writes, and only their scheduling can change."""
+"""Pod templates as people write them are accepted and survive status writes, and change only before they train."""
 
 import asyncio
 from typing import Any
@@ -49,9 +49,10 @@ def test_realistic_template_is_accepted_and_immutable(plane: ControlPlane) -> No
             strict = {"fieldValidation": "Strict"}
             training = {**about, "metadata": {"name": "digits"}, "spec": spec}
             created = await admin.call("POST", folder, training, query=strict)
+            assert created["status"] == {"observedGeneration": -1}, "or Helm and Flux take it for ready"
             kept = created["spec"]["workers"]["template"]
             assert without_null(kept["spec"]) == without_null(template["spec"])
-            await admin.change(f"{folder}/digits/status", {"status": {"phase": "Pending"}})
+            await admin.change(f"{folder}/digits/status", {"status": {"phase": "Running"}})
             kept["spec"]["containers"][0]["resources"]["limits"]["cpu"] = 0.75
             with pytest.raises(Refused, match="cannot be changed") as refused:
                 await admin.change(f"{folder}/digits", {"spec": {"workers": {"template": kept}}})
@@ -72,15 +73,15 @@ def a_server(**limits):
     return {"name": "server", "resources": {"limits": limits}}
 
 
-UPDATES = [  # the change, and whether a suspended training accepts it
+UPDATES = [  # the change, and whether an idle training accepts it
     (in_template("workers", {"spec": {"nodeSelector": {"gpu": "h100"}}}), True),
     (in_template("workers", {"spec": {"tolerations": [{"operator": "Exists"}], "priorityClassName": "high"}}), True),
     (in_template("workers", {"metadata": {"labels": {"team": "b"}}}), True),
     (in_template("parameterServer", {"spec": {"schedulingGates": [{"name": "example.com/wait"}]}}), True),
     ({"gang": {"scheduler": "Volcano"}}, True),
     (in_template("workers", {"spec": {"serviceAccountName": "other"}}), False),
-    (in_template("parameterServer", {"spec": {"containers": [{"name": "server", "image": "other"}]}}), False),
-    (in_template("parameterServer", {"spec": {"containers": [a_server(cpu=2)]}}), False),
+    (in_template("parameterServer", {"spec": {"containers": [{"name": "server", "image": "other"}]}}), True),
+    (in_template("parameterServer", {"spec": {"containers": [a_server(cpu=2)]}}), True),
     (in_template("parameterServer", None), False),
     ({"parameterServer": None}, False),
     ({"parameterServer": {"strategy": "Asynchronous"}}, False),
@@ -88,19 +89,35 @@ UPDATES = [  # the change, and whether a suspended training accepts it
 ]
 
 
-@pytest.mark.parametrize("suspended", [True, False])
-def test_only_scheduling_fields_change_while_suspended(plane, suspended):
+STATES = {  # whether the spec suspends it, its status, and whether it is idle
+    "new": (False, None, True),
+    "pending": (False, {"phase": "Pending", "reason": "ErrImagePull"}, True),
+    "unsupported": (False, {"phase": "Failed", "reason": "UnsupportedImage"}, True),
+    "suspended": (True, {"phase": "Running", "joined": True}, True),
+    "queued": (False, {"phase": "Suspended", "trained": True}, True),
+    "starting": (False, {"phase": "Running"}, False),
+    "restarting": (False, {"phase": "Pending", "trained": True}, False),
+    "failed": (False, {"phase": "Failed", "reason": "ScriptFailed"}, False),
+}
+
+
+@pytest.mark.parametrize("state", STATES)
+def test_containers_and_placement_change_only_while_idle(plane, state):
+    suspended, status, is_idle = STATES[state]
+
     async def main():
         async with plane.admin() as admin:
-            namespace = f"updates-{suspended}".lower()
+            namespace = f"updates-{state}"
             await admin.create("/api/v1/namespaces", {"metadata": {"name": namespace}})
             spec = a_spec(runPolicy={"suspend": suspended})
             spec["parameterServer"]["template"] = {"spec": {"containers": [a_server(cpu=1)]}}
             about = {"apiVersion": f"{labels.GROUP}/{labels.VERSION}", "kind": labels.KIND}
             await admin.create(TRAININGS.format(namespace), {**about, "metadata": {"name": "digits"}, "spec": spec})
-            for change, is_scheduling in UPDATES:
+            if status:
+                await admin.change(f"{TRAININGS.format(namespace)}/digits/status", {"status": status})
+            for change, is_correction in UPDATES:
                 update = admin.change(f"{TRAININGS.format(namespace)}/digits", {"spec": change})
-                if suspended and is_scheduling:
+                if is_idle and is_correction:
                     await update
                 else:
                     with pytest.raises(Refused, match="cannot be changed"):

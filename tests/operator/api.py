@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from kubernetes.aio import client
 
+from paceline_core.spec import METRICS_PORT
 from paceline_credentials import Authority
 from paceline_operator.decisions import observe
 from paceline_operator.decisions.persisted_state import exact, text
@@ -326,14 +327,15 @@ async def serving_at(handle: Callable[[web.Request], Awaitable[web.StreamRespons
     port = runner.addresses[0][1]
     if socket.has_dualstack_ipv6():
         await web.TCPSite(runner, "::1", port).start()
-    own, status_poller.METRICS_PORT = status_poller.METRICS_PORT, port
+    own = status_poller.url
+    status_poller.url = lambda ip, wanted: own(ip, wanted - METRICS_PORT + port)
     configuration = client.Configuration(host=f"http://127.0.0.1:{port}")
     configuration.ca_cert_data = UNUSED_CA
     try:
         async with client.ApiClient(configuration) as api_client:
             yield api_client
     finally:
-        status_poller.METRICS_PORT = own
+        status_poller.url = own
         await runner.cleanup()
 
 

@@ -10,7 +10,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.decision import Decision, DecisionSettings, Observed, pods_of
 from paceline_operator.decisions.in_place import Received, as_reported
 from paceline_operator.decisions.observe import ContainerExit, Pod
-from paceline_operator.decisions.persisted_state import PersistedState
+from paceline_operator.decisions.persisted_state import PersistedState, Templates
 from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.observability.metrics import Metrics
 
@@ -66,6 +66,7 @@ class Scene:
         self.joined = False
         self.hung: frozenset[int] = frozenset()
         self.slowest: int | None = None
+        self.templates: Templates | None = None
         self.reports: dict[str, Received] = {}  # By UID, of the pods that have a link.
 
     def running(self) -> "Scene":
@@ -135,5 +136,6 @@ class Scene:
             joined=self.joined,
             hung=self.hung,
             slowest=self.slowest,
+            templates=self.templates,
             linked=frozenset(self.reports),
         )

@@ -168,6 +168,26 @@ def test_workload_carries_the_time_limit_provisioning_parameters_and_slices():
     assert (topology["podSetSliceRequiredTopology"], topology["podSetSliceSize"]) == ("rack", 2)
 
 
+def test_workload_carries_the_group_and_layers_of_slices():
+    spec = a_spec()
+    annotations = {
+        "required-topology": "block",
+        "group-name": "together",
+        "slice-required-topology-constraints": '[{"topology": "rack", "size": 2}]',
+    }
+    spec["workers"]["template"]["metadata"] = {
+        "annotations": {f"kueue.x-k8s.io/podset-{k}": v for k, v in annotations.items()}
+    }
+    assert request.workload(a_subject(spec), {"labels": LABELS}, priority=0)["spec"]["podSets"][-1][
+        "topologyRequest"
+    ] == {
+        "required": "block",
+        "podSetGroupName": "together",
+        "podsetSliceRequiredTopologyConstraints": [{"topology": "rack", "size": 2}],
+        "podIndexLabel": "paceline.dev/ordinal",
+    }
+
+
 def test_missing_queue_and_deactivated_workload_have_their_own_reasons():
     refused = {"type": "QuotaReserved", "status": "False", "message": "LocalQueue team doesn't exist"}
     missing = Workload(a_workload().item | {"status": {"conditions": [refused]}})

@@ -14,6 +14,7 @@ from tests.operator.api import Api, Operator, run
 from tests.operator.api import running as all_run
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import names, settle
+from tests.support.operator_status import status_of
 
 SAVES = {"checkpoint": {"everySteps": 10, "to": "/checkpoints"}}
 
@@ -150,3 +151,11 @@ def test_scaling_reissues_certificates_in_the_same_secret() -> None:
             assert api.others["secrets"] == before, "and it stays"
 
     run(test)
+
+
+@pytest.mark.parametrize(
+    ("optional", "before", "saves"), [(False, {}, True), (True, {"checkpoint": {}}, True), (True, {}, False)]
+)
+def test_scaling_promises_a_checkpoint_only_if_there_will_be_one(optional, before, saves):
+    scene = Scene(a_spec(checkpoint={"everySteps": 5, "to": "s3://bucket", "optional": optional}), workers=1).running()
+    assert ("saves a checkpoint" in status_of(scene, before=before)["message"]) == saves

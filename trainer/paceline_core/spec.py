@@ -40,6 +40,7 @@ else:
 
 
 DEFAULT_BUCKET_BYTES = 4 << 20
+METRICS_PORT = 9090
 MAX_WORKERS = 10_000  # Worker pods.
 MIN_REPLICATED_SERVERS = 2  # Fewest servers with which each can hold a copy of another's shard.
 LOST_SECONDS = 60.0  # How long workers that may continue without a lost one first wait for its replacement.
@@ -343,6 +344,13 @@ class Observability(Strict):
     sample_stacks: bool = Field(
         default=True, description="Sample the workers' Python stacks, so that findings name lines. Default: true."
     )
+    metrics_port: int = Field(
+        default=METRICS_PORT,
+        ge=1024,
+        le=65000,
+        description="Port on which a pod's first process serves its metrics and status. Each further process takes the "
+        f"next one. Default: {METRICS_PORT}.",
+    )
 
 
 class Security(Strict):
@@ -465,7 +473,9 @@ class TrainingSpec(Strict):
         )
         run_policy = self.run_policy.for_processes()
         unused = {"gang": None, "results": None, "inject_paceline": InjectPaceline.AUTO}
-        return self.model_copy(update={**server, "workers": workers, "run_policy": run_policy, **unused})
+        observability = self.observability.model_copy(update={"metrics_port": METRICS_PORT})
+        reduced = {"workers": workers, "run_policy": run_policy, "observability": observability}
+        return self.model_copy(update={**server, **reduced, **unused})
 
     def _members(self) -> tuple[tuple[str, ParameterServer | AllReduce | None], ...]:
         return ("parameter_server", self.parameter_server), ("all_reduce", self.all_reduce)

@@ -13,9 +13,15 @@ spec:
         apiVersions: [v1alpha1]
         resources: [distributedtrainings]
         operations: [UPDATE]
-  matchConditions: # The CRD says which fields may change in a suspended training.
+  matchConditions: # The CRD says which fields may change in a training that is suspended, or has never started.
     - name: not-suspended
-      expression: "!oldObject.spec.?runPolicy.?suspend.orValue(false)"
+      expression: >-
+        !oldObject.spec.?runPolicy.?suspend.orValue(false) && oldObject.?status.?phase.orValue('') != 'Suspended'
+    - name: started
+      expression: >-
+        oldObject.?status.?joined.orValue(false) || oldObject.?status.?trained.orValue(false)
+        || oldObject.?status.?phase.orValue('Pending') != 'Pending'
+        && !(oldObject.status.phase == 'Failed' && oldObject.status.?reason.orValue('') in ['InvalidSpec', 'UnsupportedImage'])
   validations:
     - expression: object.spec.workers.template == oldObject.spec.workers.template
       message: "spec.workers.template cannot be changed: delete and recreate the training"

@@ -35,6 +35,49 @@ spec:
           message: 'metadata.name: at most 48 characters, because pod names are derived from it'
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
           message: 'metadata.name: lower-case letters, digits and dashes, starting with a letter, because it names a Service'
+        - rule: '(has(oldSelf.spec.runPolicy) && has(oldSelf.spec.runPolicy.suspend)) && oldSelf.spec.runPolicy.suspend ||
+            (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'') == ''Suspended'' || !((has(oldSelf.status)
+            && has(oldSelf.status.joined) ? oldSelf.status.joined : false) || (has(oldSelf.status) && has(oldSelf.status.trained)
+            ? oldSelf.status.trained : false)) && ((has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase
+            : ''Pending'') == ''Pending'' || (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'')
+            == ''Failed'' && (has(oldSelf.status) && has(oldSelf.status.reason) ? oldSelf.status.reason : '''') in [''InvalidSpec'',
+            ''UnsupportedImage'']) || (has(self.spec) && has(self.spec.gang)) == (has(oldSelf.spec) && has(oldSelf.spec.gang))
+            && (!(has(self.spec) && has(self.spec.gang)) || self.spec.gang == oldSelf.spec.gang)'
+          message: '`gang` cannot be changed: delete and recreate the training. Or set runPolicy.suspend first'
+        - rule: '(has(oldSelf.spec.runPolicy) && has(oldSelf.spec.runPolicy.suspend)) && oldSelf.spec.runPolicy.suspend ||
+            (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'') == ''Suspended'' || !((has(oldSelf.status)
+            && has(oldSelf.status.joined) ? oldSelf.status.joined : false) || (has(oldSelf.status) && has(oldSelf.status.trained)
+            ? oldSelf.status.trained : false)) && ((has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase
+            : ''Pending'') == ''Pending'' || (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'')
+            == ''Failed'' && (has(oldSelf.status) && has(oldSelf.status.reason) ? oldSelf.status.reason : '''') in [''InvalidSpec'',
+            ''UnsupportedImage'']) || ((has(self.spec) && has(self.spec.workers)) && has(self.spec.workers.template)) == ((has(oldSelf.spec)
+            && has(oldSelf.spec.workers)) && has(oldSelf.spec.workers.template)) && (!((has(self.spec) && has(self.spec.workers))
+            && has(self.spec.workers.template)) || self.spec.workers.template == oldSelf.spec.workers.template)'
+          message: '`workers.template` cannot be changed: delete and recreate the training. Its containers and placement can
+            change before it has started, and while it is suspended'
+        - rule: '(has(oldSelf.spec.runPolicy) && has(oldSelf.spec.runPolicy.suspend)) && oldSelf.spec.runPolicy.suspend ||
+            (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'') == ''Suspended'' || !((has(oldSelf.status)
+            && has(oldSelf.status.joined) ? oldSelf.status.joined : false) || (has(oldSelf.status) && has(oldSelf.status.trained)
+            ? oldSelf.status.trained : false)) && ((has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase
+            : ''Pending'') == ''Pending'' || (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'')
+            == ''Failed'' && (has(oldSelf.status) && has(oldSelf.status.reason) ? oldSelf.status.reason : '''') in [''InvalidSpec'',
+            ''UnsupportedImage'']) || ((has(self.spec) && has(self.spec.parameterServer)) && has(self.spec.parameterServer.template))
+            == ((has(oldSelf.spec) && has(oldSelf.spec.parameterServer)) && has(oldSelf.spec.parameterServer.template)) &&
+            (!((has(self.spec) && has(self.spec.parameterServer)) && has(self.spec.parameterServer.template)) || self.spec.parameterServer.template
+            == oldSelf.spec.parameterServer.template)'
+          message: '`parameterServer.template` cannot be changed: delete and recreate the training. Its containers and placement
+            can change before it has started, and while it is suspended'
+        - rule: '(has(oldSelf.spec.runPolicy) && has(oldSelf.spec.runPolicy.suspend)) && oldSelf.spec.runPolicy.suspend ||
+            (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'') == ''Suspended'' || !((has(oldSelf.status)
+            && has(oldSelf.status.joined) ? oldSelf.status.joined : false) || (has(oldSelf.status) && has(oldSelf.status.trained)
+            ? oldSelf.status.trained : false)) && ((has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase
+            : ''Pending'') == ''Pending'' || (has(oldSelf.status) && has(oldSelf.status.phase) ? oldSelf.status.phase : ''Pending'')
+            == ''Failed'' && (has(oldSelf.status) && has(oldSelf.status.reason) ? oldSelf.status.reason : '''') in [''InvalidSpec'',
+            ''UnsupportedImage'']) || ((has(self.spec) && has(self.spec.allReduce)) && has(self.spec.allReduce.template))
+            == ((has(oldSelf.spec) && has(oldSelf.spec.allReduce)) && has(oldSelf.spec.allReduce.template)) && (!((has(self.spec)
+            && has(self.spec.allReduce)) && has(self.spec.allReduce.template)) || self.spec.allReduce.template == oldSelf.spec.allReduce.template)'
+          message: '`allReduce.template` cannot be changed: delete and recreate the training. Its containers and placement
+            can change before it has started, and while it is suspended'
         properties:
           apiVersion:
             type: string
@@ -1760,37 +1803,28 @@ spec:
                         - rule: has(self.activeDeadlineSeconds) == has(oldSelf.activeDeadlineSeconds) && (!has(self.activeDeadlineSeconds)
                             || self.activeDeadlineSeconds == oldSelf.activeDeadlineSeconds) && has(self.automountServiceAccountToken)
                             == has(oldSelf.automountServiceAccountToken) && (!has(self.automountServiceAccountToken) || self.automountServiceAccountToken
-                            == oldSelf.automountServiceAccountToken) && has(self.containers) == has(oldSelf.containers) &&
-                            (!has(self.containers) || self.containers == oldSelf.containers) && has(self.dnsConfig) == has(oldSelf.dnsConfig)
-                            && (!has(self.dnsConfig) || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy)
-                            && (!has(self.dnsPolicy) || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks)
-                            == has(oldSelf.enableServiceLinks) && (!has(self.enableServiceLinks) || self.enableServiceLinks
-                            == oldSelf.enableServiceLinks) && has(self.evictionResponders) == has(oldSelf.evictionResponders)
-                            && (!has(self.evictionResponders) || self.evictionResponders == oldSelf.evictionResponders) &&
-                            has(self.hostAliases) == has(oldSelf.hostAliases) && (!has(self.hostAliases) || self.hostAliases
-                            == oldSelf.hostAliases) && has(self.hostIPC) == has(oldSelf.hostIPC) && (!has(self.hostIPC) ||
-                            self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork) == has(oldSelf.hostNetwork) && (!has(self.hostNetwork)
-                            || self.hostNetwork == oldSelf.hostNetwork) && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID)
-                            || self.hostPID == oldSelf.hostPID) && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers)
-                            || self.hostUsers == oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname)
-                            || self.hostname == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride)
-                            && (!has(self.hostnameOverride) || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.imagePullSecrets)
-                            == has(oldSelf.imagePullSecrets) && (!has(self.imagePullSecrets) || self.imagePullSecrets == oldSelf.imagePullSecrets)
-                            && has(self.initContainers) == has(oldSelf.initContainers) && (!has(self.initContainers) || self.initContainers
-                            == oldSelf.initContainers) && has(self.nodeName) == has(oldSelf.nodeName) && (!has(self.nodeName)
-                            || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os) && (!has(self.os) ||
-                            self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy) && (!has(self.preemptionPolicy)
-                            || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority) == has(oldSelf.priority)
-                            && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates) == has(oldSelf.readinessGates)
-                            && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates) && has(self.resourceClaims)
-                            == has(oldSelf.resourceClaims) && (!has(self.resourceClaims) || self.resourceClaims == oldSelf.resourceClaims)
-                            && has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources ==
-                            oldSelf.resources) && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy)
-                            || self.restartPolicy == oldSelf.restartPolicy) && has(self.runtimeClassName) == has(oldSelf.runtimeClassName)
-                            && (!has(self.runtimeClassName) || self.runtimeClassName == oldSelf.runtimeClassName) && has(self.schedulingGroup)
-                            == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup) || self.schedulingGroup == oldSelf.schedulingGroup)
-                            && has(self.securityContext) == has(oldSelf.securityContext) && (!has(self.securityContext) ||
-                            self.securityContext == oldSelf.securityContext) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
+                            == oldSelf.automountServiceAccountToken) && has(self.dnsConfig) == has(oldSelf.dnsConfig) && (!has(self.dnsConfig)
+                            || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy) && (!has(self.dnsPolicy)
+                            || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks) == has(oldSelf.enableServiceLinks)
+                            && (!has(self.enableServiceLinks) || self.enableServiceLinks == oldSelf.enableServiceLinks) &&
+                            has(self.evictionResponders) == has(oldSelf.evictionResponders) && (!has(self.evictionResponders)
+                            || self.evictionResponders == oldSelf.evictionResponders) && has(self.hostAliases) == has(oldSelf.hostAliases)
+                            && (!has(self.hostAliases) || self.hostAliases == oldSelf.hostAliases) && has(self.hostIPC) ==
+                            has(oldSelf.hostIPC) && (!has(self.hostIPC) || self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork)
+                            == has(oldSelf.hostNetwork) && (!has(self.hostNetwork) || self.hostNetwork == oldSelf.hostNetwork)
+                            && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID) || self.hostPID == oldSelf.hostPID)
+                            && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers) || self.hostUsers ==
+                            oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname) || self.hostname
+                            == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride) && (!has(self.hostnameOverride)
+                            || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.nodeName) == has(oldSelf.nodeName)
+                            && (!has(self.nodeName) || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os)
+                            && (!has(self.os) || self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy)
+                            && (!has(self.preemptionPolicy) || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority)
+                            == has(oldSelf.priority) && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates)
+                            == has(oldSelf.readinessGates) && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates)
+                            && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy) || self.restartPolicy
+                            == oldSelf.restartPolicy) && has(self.schedulingGroup) == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup)
+                            || self.schedulingGroup == oldSelf.schedulingGroup) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
                             && (!has(self.serviceAccount) || self.serviceAccount == oldSelf.serviceAccount) && has(self.serviceAccountName)
                             == has(oldSelf.serviceAccountName) && (!has(self.serviceAccountName) || self.serviceAccountName
                             == oldSelf.serviceAccountName) && has(self.setHostnameAsFQDN) == has(oldSelf.setHostnameAsFQDN)
@@ -1800,8 +1834,8 @@ spec:
                             || self.subdomain == oldSelf.subdomain) && has(self.terminationGracePeriodSeconds) == has(oldSelf.terminationGracePeriodSeconds)
                             && (!has(self.terminationGracePeriodSeconds) || self.terminationGracePeriodSeconds == oldSelf.terminationGracePeriodSeconds)
                             && has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-                          message: '`parameterServer.template` cannot be changed: delete and recreate the training. Only scheduling
-                            fields can change, and only while runPolicy.suspend is true'
+                          message: '`parameterServer.template` cannot be changed: delete and recreate the training. Its containers
+                            and placement can change before it has started, and while it is suspended'
                     description: 'Pod template of the servers. Default: generated.'
                     required: &id084
                     - spec
@@ -2004,37 +2038,28 @@ spec:
                         - rule: has(self.activeDeadlineSeconds) == has(oldSelf.activeDeadlineSeconds) && (!has(self.activeDeadlineSeconds)
                             || self.activeDeadlineSeconds == oldSelf.activeDeadlineSeconds) && has(self.automountServiceAccountToken)
                             == has(oldSelf.automountServiceAccountToken) && (!has(self.automountServiceAccountToken) || self.automountServiceAccountToken
-                            == oldSelf.automountServiceAccountToken) && has(self.containers) == has(oldSelf.containers) &&
-                            (!has(self.containers) || self.containers == oldSelf.containers) && has(self.dnsConfig) == has(oldSelf.dnsConfig)
-                            && (!has(self.dnsConfig) || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy)
-                            && (!has(self.dnsPolicy) || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks)
-                            == has(oldSelf.enableServiceLinks) && (!has(self.enableServiceLinks) || self.enableServiceLinks
-                            == oldSelf.enableServiceLinks) && has(self.evictionResponders) == has(oldSelf.evictionResponders)
-                            && (!has(self.evictionResponders) || self.evictionResponders == oldSelf.evictionResponders) &&
-                            has(self.hostAliases) == has(oldSelf.hostAliases) && (!has(self.hostAliases) || self.hostAliases
-                            == oldSelf.hostAliases) && has(self.hostIPC) == has(oldSelf.hostIPC) && (!has(self.hostIPC) ||
-                            self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork) == has(oldSelf.hostNetwork) && (!has(self.hostNetwork)
-                            || self.hostNetwork == oldSelf.hostNetwork) && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID)
-                            || self.hostPID == oldSelf.hostPID) && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers)
-                            || self.hostUsers == oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname)
-                            || self.hostname == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride)
-                            && (!has(self.hostnameOverride) || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.imagePullSecrets)
-                            == has(oldSelf.imagePullSecrets) && (!has(self.imagePullSecrets) || self.imagePullSecrets == oldSelf.imagePullSecrets)
-                            && has(self.initContainers) == has(oldSelf.initContainers) && (!has(self.initContainers) || self.initContainers
-                            == oldSelf.initContainers) && has(self.nodeName) == has(oldSelf.nodeName) && (!has(self.nodeName)
-                            || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os) && (!has(self.os) ||
-                            self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy) && (!has(self.preemptionPolicy)
-                            || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority) == has(oldSelf.priority)
-                            && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates) == has(oldSelf.readinessGates)
-                            && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates) && has(self.resourceClaims)
-                            == has(oldSelf.resourceClaims) && (!has(self.resourceClaims) || self.resourceClaims == oldSelf.resourceClaims)
-                            && has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources ==
-                            oldSelf.resources) && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy)
-                            || self.restartPolicy == oldSelf.restartPolicy) && has(self.runtimeClassName) == has(oldSelf.runtimeClassName)
-                            && (!has(self.runtimeClassName) || self.runtimeClassName == oldSelf.runtimeClassName) && has(self.schedulingGroup)
-                            == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup) || self.schedulingGroup == oldSelf.schedulingGroup)
-                            && has(self.securityContext) == has(oldSelf.securityContext) && (!has(self.securityContext) ||
-                            self.securityContext == oldSelf.securityContext) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
+                            == oldSelf.automountServiceAccountToken) && has(self.dnsConfig) == has(oldSelf.dnsConfig) && (!has(self.dnsConfig)
+                            || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy) && (!has(self.dnsPolicy)
+                            || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks) == has(oldSelf.enableServiceLinks)
+                            && (!has(self.enableServiceLinks) || self.enableServiceLinks == oldSelf.enableServiceLinks) &&
+                            has(self.evictionResponders) == has(oldSelf.evictionResponders) && (!has(self.evictionResponders)
+                            || self.evictionResponders == oldSelf.evictionResponders) && has(self.hostAliases) == has(oldSelf.hostAliases)
+                            && (!has(self.hostAliases) || self.hostAliases == oldSelf.hostAliases) && has(self.hostIPC) ==
+                            has(oldSelf.hostIPC) && (!has(self.hostIPC) || self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork)
+                            == has(oldSelf.hostNetwork) && (!has(self.hostNetwork) || self.hostNetwork == oldSelf.hostNetwork)
+                            && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID) || self.hostPID == oldSelf.hostPID)
+                            && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers) || self.hostUsers ==
+                            oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname) || self.hostname
+                            == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride) && (!has(self.hostnameOverride)
+                            || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.nodeName) == has(oldSelf.nodeName)
+                            && (!has(self.nodeName) || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os)
+                            && (!has(self.os) || self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy)
+                            && (!has(self.preemptionPolicy) || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority)
+                            == has(oldSelf.priority) && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates)
+                            == has(oldSelf.readinessGates) && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates)
+                            && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy) || self.restartPolicy
+                            == oldSelf.restartPolicy) && has(self.schedulingGroup) == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup)
+                            || self.schedulingGroup == oldSelf.schedulingGroup) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
                             && (!has(self.serviceAccount) || self.serviceAccount == oldSelf.serviceAccount) && has(self.serviceAccountName)
                             == has(oldSelf.serviceAccountName) && (!has(self.serviceAccountName) || self.serviceAccountName
                             == oldSelf.serviceAccountName) && has(self.setHostnameAsFQDN) == has(oldSelf.setHostnameAsFQDN)
@@ -2044,8 +2069,8 @@ spec:
                             || self.subdomain == oldSelf.subdomain) && has(self.terminationGracePeriodSeconds) == has(oldSelf.terminationGracePeriodSeconds)
                             && (!has(self.terminationGracePeriodSeconds) || self.terminationGracePeriodSeconds == oldSelf.terminationGracePeriodSeconds)
                             && has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-                          message: '`allReduce.template` cannot be changed: delete and recreate the training. Only scheduling
-                            fields can change, and only while runPolicy.suspend is true'
+                          message: '`allReduce.template` cannot be changed: delete and recreate the training. Its containers
+                            and placement can change before it has started, and while it is suspended'
                     description: Pod template of the coordinator.
                     required: *id084
                 x-kubernetes-validations:
@@ -2258,37 +2283,28 @@ spec:
                         - rule: has(self.activeDeadlineSeconds) == has(oldSelf.activeDeadlineSeconds) && (!has(self.activeDeadlineSeconds)
                             || self.activeDeadlineSeconds == oldSelf.activeDeadlineSeconds) && has(self.automountServiceAccountToken)
                             == has(oldSelf.automountServiceAccountToken) && (!has(self.automountServiceAccountToken) || self.automountServiceAccountToken
-                            == oldSelf.automountServiceAccountToken) && has(self.containers) == has(oldSelf.containers) &&
-                            (!has(self.containers) || self.containers == oldSelf.containers) && has(self.dnsConfig) == has(oldSelf.dnsConfig)
-                            && (!has(self.dnsConfig) || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy)
-                            && (!has(self.dnsPolicy) || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks)
-                            == has(oldSelf.enableServiceLinks) && (!has(self.enableServiceLinks) || self.enableServiceLinks
-                            == oldSelf.enableServiceLinks) && has(self.evictionResponders) == has(oldSelf.evictionResponders)
-                            && (!has(self.evictionResponders) || self.evictionResponders == oldSelf.evictionResponders) &&
-                            has(self.hostAliases) == has(oldSelf.hostAliases) && (!has(self.hostAliases) || self.hostAliases
-                            == oldSelf.hostAliases) && has(self.hostIPC) == has(oldSelf.hostIPC) && (!has(self.hostIPC) ||
-                            self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork) == has(oldSelf.hostNetwork) && (!has(self.hostNetwork)
-                            || self.hostNetwork == oldSelf.hostNetwork) && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID)
-                            || self.hostPID == oldSelf.hostPID) && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers)
-                            || self.hostUsers == oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname)
-                            || self.hostname == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride)
-                            && (!has(self.hostnameOverride) || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.imagePullSecrets)
-                            == has(oldSelf.imagePullSecrets) && (!has(self.imagePullSecrets) || self.imagePullSecrets == oldSelf.imagePullSecrets)
-                            && has(self.initContainers) == has(oldSelf.initContainers) && (!has(self.initContainers) || self.initContainers
-                            == oldSelf.initContainers) && has(self.nodeName) == has(oldSelf.nodeName) && (!has(self.nodeName)
-                            || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os) && (!has(self.os) ||
-                            self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy) && (!has(self.preemptionPolicy)
-                            || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority) == has(oldSelf.priority)
-                            && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates) == has(oldSelf.readinessGates)
-                            && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates) && has(self.resourceClaims)
-                            == has(oldSelf.resourceClaims) && (!has(self.resourceClaims) || self.resourceClaims == oldSelf.resourceClaims)
-                            && has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources ==
-                            oldSelf.resources) && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy)
-                            || self.restartPolicy == oldSelf.restartPolicy) && has(self.runtimeClassName) == has(oldSelf.runtimeClassName)
-                            && (!has(self.runtimeClassName) || self.runtimeClassName == oldSelf.runtimeClassName) && has(self.schedulingGroup)
-                            == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup) || self.schedulingGroup == oldSelf.schedulingGroup)
-                            && has(self.securityContext) == has(oldSelf.securityContext) && (!has(self.securityContext) ||
-                            self.securityContext == oldSelf.securityContext) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
+                            == oldSelf.automountServiceAccountToken) && has(self.dnsConfig) == has(oldSelf.dnsConfig) && (!has(self.dnsConfig)
+                            || self.dnsConfig == oldSelf.dnsConfig) && has(self.dnsPolicy) == has(oldSelf.dnsPolicy) && (!has(self.dnsPolicy)
+                            || self.dnsPolicy == oldSelf.dnsPolicy) && has(self.enableServiceLinks) == has(oldSelf.enableServiceLinks)
+                            && (!has(self.enableServiceLinks) || self.enableServiceLinks == oldSelf.enableServiceLinks) &&
+                            has(self.evictionResponders) == has(oldSelf.evictionResponders) && (!has(self.evictionResponders)
+                            || self.evictionResponders == oldSelf.evictionResponders) && has(self.hostAliases) == has(oldSelf.hostAliases)
+                            && (!has(self.hostAliases) || self.hostAliases == oldSelf.hostAliases) && has(self.hostIPC) ==
+                            has(oldSelf.hostIPC) && (!has(self.hostIPC) || self.hostIPC == oldSelf.hostIPC) && has(self.hostNetwork)
+                            == has(oldSelf.hostNetwork) && (!has(self.hostNetwork) || self.hostNetwork == oldSelf.hostNetwork)
+                            && has(self.hostPID) == has(oldSelf.hostPID) && (!has(self.hostPID) || self.hostPID == oldSelf.hostPID)
+                            && has(self.hostUsers) == has(oldSelf.hostUsers) && (!has(self.hostUsers) || self.hostUsers ==
+                            oldSelf.hostUsers) && has(self.hostname) == has(oldSelf.hostname) && (!has(self.hostname) || self.hostname
+                            == oldSelf.hostname) && has(self.hostnameOverride) == has(oldSelf.hostnameOverride) && (!has(self.hostnameOverride)
+                            || self.hostnameOverride == oldSelf.hostnameOverride) && has(self.nodeName) == has(oldSelf.nodeName)
+                            && (!has(self.nodeName) || self.nodeName == oldSelf.nodeName) && has(self.os) == has(oldSelf.os)
+                            && (!has(self.os) || self.os == oldSelf.os) && has(self.preemptionPolicy) == has(oldSelf.preemptionPolicy)
+                            && (!has(self.preemptionPolicy) || self.preemptionPolicy == oldSelf.preemptionPolicy) && has(self.priority)
+                            == has(oldSelf.priority) && (!has(self.priority) || self.priority == oldSelf.priority) && has(self.readinessGates)
+                            == has(oldSelf.readinessGates) && (!has(self.readinessGates) || self.readinessGates == oldSelf.readinessGates)
+                            && has(self.restartPolicy) == has(oldSelf.restartPolicy) && (!has(self.restartPolicy) || self.restartPolicy
+                            == oldSelf.restartPolicy) && has(self.schedulingGroup) == has(oldSelf.schedulingGroup) && (!has(self.schedulingGroup)
+                            || self.schedulingGroup == oldSelf.schedulingGroup) && has(self.serviceAccount) == has(oldSelf.serviceAccount)
                             && (!has(self.serviceAccount) || self.serviceAccount == oldSelf.serviceAccount) && has(self.serviceAccountName)
                             == has(oldSelf.serviceAccountName) && (!has(self.serviceAccountName) || self.serviceAccountName
                             == oldSelf.serviceAccountName) && has(self.setHostnameAsFQDN) == has(oldSelf.setHostnameAsFQDN)
@@ -2298,8 +2314,8 @@ spec:
                             || self.subdomain == oldSelf.subdomain) && has(self.terminationGracePeriodSeconds) == has(oldSelf.terminationGracePeriodSeconds)
                             && (!has(self.terminationGracePeriodSeconds) || self.terminationGracePeriodSeconds == oldSelf.terminationGracePeriodSeconds)
                             && has(self.volumes) == has(oldSelf.volumes) && (!has(self.volumes) || self.volumes == oldSelf.volumes)
-                          message: '`workers.template` cannot be changed: delete and recreate the training. Only scheduling
-                            fields can change, and only while runPolicy.suspend is true'
+                          message: '`workers.template` cannot be changed: delete and recreate the training. Its containers
+                            and placement can change before it has started, and while it is suspended'
                     description: Pod template; its container `trainer` runs the training script.
                     required: *id084
                     x-kubernetes-validations:
@@ -2461,6 +2477,12 @@ spec:
                   sampleStacks:
                     description: 'Sample the workers'' Python stacks, so that findings name lines. Default: true.'
                     type: boolean
+                  metricsPort:
+                    description: 'Port on which a pod''s first process serves its metrics and status. Each further process
+                      takes the next one. Default: 9090.'
+                    maximum: 65000
+                    minimum: 1024
+                    type: integer
               security:
                 description: Connection security.
                 type: object
@@ -2531,6 +2553,21 @@ spec:
                     maximum: 2147483647
                     minimum: 0
                     type: integer
+                  failOnExitCodes:
+                    description: 'Exit codes of a worker that fail the training at once, without a restart. Default: none.'
+                    maxItems: 255
+                    type: array
+                    items:
+                      maximum: 255
+                      minimum: 1
+                      type: integer
+                  noProgressSeconds:
+                    exclusiveMinimum: true
+                    maximum: 315360000
+                    type: number
+                    minimum: 0
+                    description: 'Fail the training once it has failed for this long, and at least three times, with the same
+                      exception in the same line and without a newer step. Default: never.'
                   restartStrategy:
                     description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
                       all pods. Default: InPlace.'
@@ -2643,34 +2680,15 @@ spec:
             - rule: has(self.injectPaceline) == has(oldSelf.injectPaceline) && (!has(self.injectPaceline) || self.injectPaceline
                 == oldSelf.injectPaceline)
               message: '`injectPaceline` cannot be changed: delete and recreate the training'
-            - rule: has(oldSelf.runPolicy) && has(oldSelf.runPolicy.suspend) && oldSelf.runPolicy.suspend || has(self.gang)
-                == has(oldSelf.gang) && (!has(self.gang) || self.gang == oldSelf.gang)
-              message: '`gang` cannot be changed: delete and recreate the training. Or set runPolicy.suspend first'
             - rule: has(self.workers) == has(oldSelf.workers) && (has(self.workers) && has(self.workers.template)) == (has(oldSelf.workers)
                 && has(oldSelf.workers.template))
               message: '`workers` cannot be changed: delete and recreate the training'
-            - rule: has(oldSelf.runPolicy) && has(oldSelf.runPolicy.suspend) && oldSelf.runPolicy.suspend || (has(self.workers)
-                && has(self.workers.template)) == (has(oldSelf.workers) && has(oldSelf.workers.template)) && (!(has(self.workers)
-                && has(self.workers.template)) || self.workers.template == oldSelf.workers.template)
-              message: '`workers.template` cannot be changed: delete and recreate the training. Only scheduling fields can
-                change, and only while runPolicy.suspend is true'
             - rule: has(self.parameterServer) == has(oldSelf.parameterServer) && (has(self.parameterServer) && has(self.parameterServer.template))
                 == (has(oldSelf.parameterServer) && has(oldSelf.parameterServer.template))
               message: '`parameterServer` cannot be changed: delete and recreate the training'
-            - rule: has(oldSelf.runPolicy) && has(oldSelf.runPolicy.suspend) && oldSelf.runPolicy.suspend || (has(self.parameterServer)
-                && has(self.parameterServer.template)) == (has(oldSelf.parameterServer) && has(oldSelf.parameterServer.template))
-                && (!(has(self.parameterServer) && has(self.parameterServer.template)) || self.parameterServer.template ==
-                oldSelf.parameterServer.template)
-              message: '`parameterServer.template` cannot be changed: delete and recreate the training. Only scheduling fields
-                can change, and only while runPolicy.suspend is true'
             - rule: has(self.allReduce) == has(oldSelf.allReduce) && (has(self.allReduce) && has(self.allReduce.template))
                 == (has(oldSelf.allReduce) && has(oldSelf.allReduce.template))
               message: '`allReduce` cannot be changed: delete and recreate the training'
-            - rule: has(oldSelf.runPolicy) && has(oldSelf.runPolicy.suspend) && oldSelf.runPolicy.suspend || (has(self.allReduce)
-                && has(self.allReduce.template)) == (has(oldSelf.allReduce) && has(oldSelf.allReduce.template)) && (!(has(self.allReduce)
-                && has(self.allReduce.template)) || self.allReduce.template == oldSelf.allReduce.template)
-              message: '`allReduce.template` cannot be changed: delete and recreate the training. Only scheduling fields can
-                change, and only while runPolicy.suspend is true'
           status:
             type: object
             description: Written by the operator.
@@ -2697,8 +2715,8 @@ spec:
                     type:
                       type: string
                       description: Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint),
-                        GpuUnused, MemoryGrowing and Unhealthy (only while true), ResultsSaved (only with spec.results), Suspended,
-                        Succeeded, Failed, Finished or Stalled (only once failed).
+                        GpuUnused, MemoryGrowing, Unhealthy and SidecarFailed (only while true), ResultsSaved (only with spec.results),
+                        Suspended, Succeeded, Failed, Finished or Stalled (only once failed).
                     status:
                       type: string
                       description: True, False or Unknown.
@@ -2948,6 +2966,19 @@ spec:
               attemptWorkers:
                 type: integer
                 description: Number of worker pods that this attempt started with.
+              attemptTemplates:
+                type: object
+                description: The pod templates that this attempt started with.
+                properties:
+                  digest:
+                    type: string
+                    description: Their digest.
+                  processes:
+                    type: integer
+                    description: Number of workers in each pod.
+                required:
+                - digest
+                - processes
               scalings:
                 type: integer
                 description: Number of restarts caused by a change in the worker count.
@@ -3045,6 +3076,28 @@ spec:
                   - message
                   - time
                   - counted
+              repetition:
+                type: object
+                description: The latest error of the script, for runPolicy.noProgressSeconds.
+                properties:
+                  error:
+                    type: string
+                    description: Its exception or exit code, and its line.
+                  step:
+                    type: integer
+                    description: The step after which it occurred.
+                  since:
+                    type: string
+                    description: When it first occurred after that step.
+                    format: date-time
+                  count:
+                    type: integer
+                    description: Number of times that it has occurred since.
+                required:
+                - error
+                - step
+                - since
+                - count
               delays:
                 type: array
                 description: Current and past restart backoffs after consecutive failures.
@@ -3122,6 +3175,8 @@ spec:
                 required:
                 - uid
                 - since
+            default:
+              observedGeneration: -1
     subresources:
       status: {}
       scale:

@@ -4,10 +4,15 @@
 {{- end }}
 {{- if $wanted }}
 # Kubernetes adds these rules to its standard roles. Without them, `kubectl get all` fails for those roles' users.
+# They are kept with the trainings on uninstall, so that their owners can still delete those.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ include "paceline.name" . }}-view
+  {{- if .Values.crds.keep }}
+  annotations:
+    helm.sh/resource-policy: keep
+  {{- end }}
   labels:
     {{- include "paceline.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-view: "true"
@@ -23,6 +28,10 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ include "paceline.name" . }}-edit
+  {{- if .Values.crds.keep }}
+  annotations:
+    helm.sh/resource-policy: keep
+  {{- end }}
   labels:
     {{- include "paceline.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-edit: "true"

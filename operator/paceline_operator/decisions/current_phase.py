@@ -24,9 +24,9 @@ HELD_SECONDS = 5.0  # Wait this long after a pod's grace period before blaming a
 ENDING_SECONDS = 5.0  # Servers may take this long to exit before the status reports the wait.
 ADVICE = {
     "Unschedulable": "free up or add nodes, or request fewer resources",
-    "ErrImagePull": "check spec.workers.template's image and imagePullSecrets",
-    "ImagePullBackOff": "check spec.workers.template's image and imagePullSecrets",
-    "InvalidImageName": "fix the image name",
+    "ErrImagePull": "check spec.workers.template's image and imagePullSecrets, and apply it again",
+    "ImagePullBackOff": "check spec.workers.template's image and imagePullSecrets, and apply it again",
+    "InvalidImageName": "fix the image name, and apply it again",
 }
 
 
@@ -87,7 +87,7 @@ def _phase(
     if images.outdated_pods(observed):
         return CurrentPhase("Pending", images.INJECTED, images.describe(observed))
     if is_scaled(observed, desired_workers):
-        return _scaling(observed, desired_workers)
+        return _scaling(observed, desired_workers, before)
     known = _stuck(observed, warnings) or _ending(observed)
     if known is not None:
         return known
@@ -148,12 +148,16 @@ def is_scaled(observed: Observed, desired_workers: int) -> bool:
     return desired_workers != observed.spec.workers.replicas and not completion.workers_are_done(observed)
 
 
-def _scaling(observed: Observed, desired_workers: int) -> CurrentPhase:
-    """Describe a change of the worker count, which the CRD allows only with checkpoints."""
+def _scaling(observed: Observed, desired_workers: int, before: Object) -> CurrentPhase:
+    """Describe a change of the worker count, which the CRD allows only with `checkpoint`."""
     change = f"workers.replicas was changed from {observed.spec.workers.replicas} to {desired_workers}"
     workers = f"{desired_workers} workers" if desired_workers > 1 else "1 worker"
+    if resumption.saves_when_stopped(observed, before):
+        return CurrentPhase(
+            "Restarting", "Scaling", f"{change}: the training saves a checkpoint and restarts with {workers}"
+        )
     return CurrentPhase(
-        "Restarting", "Scaling", f"{change}: the training saves a checkpoint and restarts with {workers}"
+        "Restarting", "Scaling", f"{change}: the script starts again with {workers}, and Paceline saves nothing first"
     )
 
 

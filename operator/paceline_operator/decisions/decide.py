@@ -34,6 +34,8 @@ def decide(observed: Observed) -> Decision:
     policy = observed.spec.run_policy
     if in_place.awaits_reports(observed):
         return Decision(state, requeue_after=1.0)
+    if (corrected := _after_correction(observed)) is not None:
+        return Decision(corrected, requeue_after=0)
     if state.result is not None:
         return clean_up(observed)
     if (injecting := images.from_the_start(observed)) is not None:
@@ -49,6 +51,20 @@ def decide(observed: Observed) -> Decision:
         limit = words(Limit(deadline, "spec.runPolicy.activeDeadlineSeconds"))
         return finish(observed, "Failed", "DeadlineExceeded", f"the training ran for longer than {limit}")
     return soonest(_continue(observed), deadline and state.start + deadline - observed.now)
+
+
+def _after_correction(observed: Observed) -> PersistedState | None:
+    """Return the state of a training whose templates have changed since its pods were created, or None.
+
+    The CRD allows that only before it trains, and while it is suspended. Its pods go as in a suspension, so that no
+    restart is counted and a queue admits it anew.
+    """
+    state = observed.state
+    if state.suspended or state.templates is None or state.templates == observed.templates:
+        return None
+    if state.result is not None and state.reason != images.UNSUPPORTED:
+        return None
+    return replace(state, suspended=True, result=None, reason="", message="", completion=None, generation=0)
 
 
 def _has_ended(observed: Observed) -> bool:
@@ -86,6 +102,7 @@ def _updated_state(observed: Observed) -> PersistedState:
     """Return the state with the facts that must outlive pods: whether all workers joined, and which succeeded."""
     workers = observed.spec.workers.replicas if observed.state.workers is None else observed.state.workers
     state = replace(observed.state, joined=observed.state.joined or observed.joined, workers=workers)
+    state = replace(state, templates=state.templates or observed.templates)  # An earlier release has not recorded them.
     if observed.ended_workers == state.ended:
         return state
     times = [p.noticed or observed.now for p in observed.current if p.is_worker and p.succeeded]
@@ -101,7 +118,10 @@ def _start(observed: Observed) -> Decision:
     workers = observed.spec.workers.replicas
     begun = replace(observed.state, attempt_start=observed.now, workers=workers, suspended=False)
     state = begun if observed.state.start is None else observed.state.next_attempt(observed.now, workers)
-    return Decision(replace(state, start=observed.now), requeue_after=0)
+    before, templates = observed.state.templates, observed.templates
+    if before and templates and before.processes != templates.processes:
+        state = replace(state, scalings=observed.state.scalings + 1)  # Each worker needs a certificate.
+    return Decision(replace(state, start=observed.now, templates=templates, repetition=None), requeue_after=0)
 
 
 def _suspend(observed: Observed) -> Decision:

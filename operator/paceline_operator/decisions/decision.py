@@ -12,7 +12,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.results_policy import Outcome
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions.observe import Pod, Trouble
-from paceline_operator.decisions.persisted_state import PersistedState
+from paceline_operator.decisions.persisted_state import PersistedState, Templates
 
 COORDINATOR = f"{Role.COORDINATOR}-0"
 SIGNALLED = 128  # A higher exit code means that a signal killed the process.
@@ -47,6 +47,7 @@ class Observed:
     servers_end: bool = False  # The training reports that a server is terminating.
     lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers reported lost
     done: frozenset[int] = frozenset()  # Ranks that have reported that they have no work left.
+    templates: Templates | None = None  # Those of the spec.
     hold: Trouble | None = None  # Why its queue does not let the training run.
     hung: frozenset[int] = frozenset()  # Ranks that the training reports as the cause of a stall.
     slowest: int | None = None  # The rank that it reports as slow, for a cause that a machine can have.

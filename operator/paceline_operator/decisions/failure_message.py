@@ -8,6 +8,8 @@ from paceline_core.failures import launcher_hints, symptoms
 from paceline_core.failures.explanation import explain, with_untested_torch
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import Explanation
+from paceline_core.lifecycle import repeated_failures
+from paceline_core.lifecycle.restart_policy import COMMAND_FAILED
 from paceline_operator.decisions.decision import Observed
 from paceline_operator.decisions.observe import ContainerExit, Pod
 from paceline_operator.decisions.pod_failures import FailureCause
@@ -50,6 +52,15 @@ def explanation(observed: Observed, pod: Pod, cause: FailureCause) -> Explanatio
     # A node is named only if there is another.
     other = next((each.node for each in observed.current if each.node not in (None, pod.node)), None)
     return explain([failed, Process(None, other)], observed.stall)
+
+
+def error(observed: Observed, pod: Pod, cause: FailureCause) -> tuple[str, Explanation]:
+    """Return the exception or exit code with which a script has failed, or "", and the explanation of where."""
+    if pod.end is None or cause.reason not in ("ScriptFailed", "ExitCode", "InitContainerFailed", COMMAND_FAILED):
+        return "", Explanation(cause.reason, cause.message)
+    end = symptoms.of_record(pod.end.code, pod.end.details, pod.end.message)
+    is_killed = pod.end.code > symptoms.SIGNALLED or pod.end.details.get("killed") or end.lost_loader
+    return "" if is_killed else repeated_failures.kind_of(end.error, pod.end.code), explanation(observed, pod, cause)
 
 
 def _launcher_hint(observed: Observed, pod: Pod, end: ContainerExit) -> str | None:

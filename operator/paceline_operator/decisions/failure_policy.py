@@ -7,7 +7,7 @@ A victim is a pod that failed only because another one did.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline_core.lifecycle import restart_policy
+from paceline_core.lifecycle import repeated_failures, restart_policy
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.run_policy import CleanPodPolicy
@@ -78,6 +78,8 @@ def _unreachable(observed: Observed, pod: Pod) -> FailureCause | None:
 
 def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision:
     """Record the root cause of these failures, or all of them at once if each pod is replaced individually."""
+    if (fatal := _check_exit_codes(observed, failed)) is not None:
+        return fatal
     if observed.spec.runs_command and (lost := [(p, c) for p, c in failed if not p.is_worker]):
         # The command does not need its coordinator, so no failure of that one counts or restarts anything else.
         return _record(observed, [_failure(observed, p.replica, p, replace(c, counted=False)) for p, c in lost], False)
@@ -102,12 +104,44 @@ def apply(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Dec
         cause = behind if cause.victim and behind is not None else _after_loss(observed, cause, replaced_at)
         if observed.state.trained and not observed.state.joined and in_place.has_failed_again(pod):
             cause = replace(cause, counted=False)  # Keeping the pods may be the cause. A failure in new ones counts.
-        return _record(observed, [_failure(observed, TRAINING, pod, cause)], cause.permanent)
+        return _record_own(observed, [(pod, cause)], alone=False)
     others = [(p, c) for p, c in failed if p is not pod and not c.permanent and _is_replaced_alone(observed, p, c)]
     replaced_at = replaced_at if cause.victim else observed.now
     # Replacing a replacement counts, or it might never end.
     replaced = [(p, c if p.failures else _after_loss(observed, c, replaced_at)) for p, c in [(pod, cause), *others]]
-    return _record(observed, [_failure(observed, p.replica, p, c) for p, c in replaced], cause.permanent)
+    return _record_own(observed, replaced, alone=True)
+
+
+def _record_own(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]], alone: bool) -> Decision:
+    """Record failures that the script may have caused, and end the training if they show a bug rather than a fault."""
+    pod, cause = failed[0]
+    failures = [_failure(observed, p.replica if alone else TRAINING, p, c) for p, c in failed]
+    repetition = observed.state.repetition
+    if not cause.counted or cause.victim:
+        return _record(observed, failures, cause.permanent)
+    kind, found = failure_message.error(observed, pod, cause)
+    repetition = repeated_failures.after_failure(observed.spec, repetition, kind, found, observed.now)
+    observed = replace(observed, state=replace(observed.state, repetition=repetition))
+    if why := repeated_failures.without_progress(observed.spec, repetition, observed.now):
+        return _give_up(observed, failures, repeated_failures.NO_PROGRESS, why)
+    decision = _record(observed, failures, cause.permanent)
+    deadline = repeated_failures.deadline(observed.spec, repetition)
+    return decision if deadline is None else replace(decision, state=decision.state.retrying_by(deadline))
+
+
+def _check_exit_codes(observed: Observed, failed: Sequence[tuple[Pod, FailureCause]]) -> Decision | None:
+    """End the training if a worker has failed by itself with an exit code that rules out a restart."""
+    for pod, cause in failed:
+        is_own = pod.is_worker and cause.counted and not cause.victim
+        if is_own and pod.end and (why := repeated_failures.fatal_exit_code(observed.spec, pod.end.code)):
+            failure = _failure(observed, TRAINING, pod, cause)
+            return _give_up(observed, [failure], repeated_failures.FATAL_EXIT_CODE, why)
+    return None
+
+
+def _give_up(observed: Observed, failures: Sequence[Failure], reason: str, why: str) -> Decision:
+    observed = replace(observed, state=observed.state.failed(failures, observed.pods))
+    return finish(observed, "Failed", reason, f"{failures[0].message}. {why}.{_logs(observed, failures[0])}")
 
 
 def _after_loss(observed: Observed, cause: FailureCause, replaced_at: float | None) -> FailureCause:

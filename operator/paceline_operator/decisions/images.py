@@ -32,7 +32,7 @@ PULL_PROBLEMS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "Inval
 OTHER_ARCHITECTURE = re.compile(r"\A.*exec format error\s*\Z", re.IGNORECASE)
 ROOT_ADVICE = (
     "add `securityContext: {runAsUser: 1000}`, or `{runAsUser: 0}` to allow root, to the `spec` of that pod's "
-    "template, and recreate the training; `paceline submit` has the option --run-as-user"
+    "template, and apply it again; `paceline submit` has the option --run-as-user"
 )
 # pydantic's error in Paceline 0.3.0 and earlier, for a field that a newer operator has passed on.
 UNKNOWN_FIELD = re.compile(

@@ -87,6 +87,7 @@ class Pod:
     failures: int = 0  # Consecutive failures of this replica's earlier pods.
     version: str = field(default="", compare=False)  # The resource version.
     has_sidecars: bool = False
+    failed_sidecars: tuple[tuple[str, int], ...] = ()  # Names and exit codes, while the main container runs.
     injection: str = ""  # See labels.INJECTION.
     order: Order | None = None  # The latest order to its entrypoint. None if it was not built to restart in place.
     waits: bool = False  # Its processes have ended, as `phase` and `end` describe, but its entrypoint still runs.
@@ -223,8 +224,18 @@ def pod(item: Object) -> Pod:
         failures=_number(metadata, labels.FAILURES) or 0,
         version=metadata.get("resourceVersion", ""),
         has_sidecars=len(containers) > 1,
+        failed_sidecars=_failed_sidecars(status) if "running" in main.get("state", {}) else (),
         order=order,
         injection=metadata.get("annotations", {}).get(labels.INJECTION, ""),
+    )
+
+
+def _failed_sidecars(status: Object) -> tuple[tuple[str, int], ...]:
+    """Return the containers that have failed and do not run, including those that wait for their restart."""
+    containers = (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ()))
+    states = {c["name"]: c.get("lastState" if "waiting" in c.get("state", {}) else "state", {}) for c in containers}
+    return tuple(
+        (name, code) for name, state in states.items() if (code := state.get("terminated", {}).get("exitCode"))
     )
 
 

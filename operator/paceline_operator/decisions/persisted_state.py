@@ -2,12 +2,13 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
 from paceline_core.lifecycle.injection import Injection
+from paceline_core.lifecycle.repeated_failures import Repetition
 from paceline_core.reporting.number_ranges import numbers, ranges
 from paceline_core.spec import MAX_WORKERS
 from paceline_operator.decisions import node_records
@@ -77,6 +78,14 @@ class SlowPod:
 
 
 @dataclass(frozen=True)
+class Templates:
+    """The version of a training's pod templates. Their GPUs determine the number of workers in each pod."""
+
+    digest: str
+    processes: int
+
+
+@dataclass(frozen=True)
 class PersistedState:
     """A training's state, always written before it is acted on. Times are seconds since the epoch."""
 
@@ -90,12 +99,14 @@ class PersistedState:
     ended_time: float | None = None  # When the last of them ended.
     suspended: bool = False
     workers: int | None = None  # Number of worker pods in this attempt.
+    templates: Templates | None = None  # Those of this attempt's pods.
     scalings: int = 0  # The number of times that the worker count changed between attempts.
     in_place_restarts: int = 0  # The number of attempts that kept pods of the attempt before.
     restarts: int = 0  # Failures that count against backoffLimit.
     # role -> reason -> restarts, including those that do not count against backoffLimit
     restarts_by_reason: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     failures: tuple[Failure, ...] = ()
+    repetition: Repetition | None = None
     delays: Mapping[str, Delay] = field(default_factory=dict)
     start_retry: str = ""  # While the started pods of this attempt are being deleted: which pod they waited for.
     slow_starts: int = 0  # The number of times that pods timed out waiting for one that its node was starting.
@@ -129,6 +140,7 @@ class PersistedState:
         ended = status.get("phase") in ENDED  # Users can write a completionTime into a running training.
         result = status["phase"] if ended and status.get("completionTime") else None
         slow = status.get("slowPod")
+        repeated = status.get("repetition")
         return cls(
             start=seconds(status.get("startTime")),
             attempt=status.get("attempt", 0),
@@ -145,6 +157,8 @@ class PersistedState:
             restarts=status.get("restarts", 0),
             restarts_by_reason=status.get("restartsByReason", {}),
             failures=tuple(Failure.from_json(f) for f in status.get("failures", ())),
+            repetition=Repetition(**{**repeated, "since": seconds(repeated["since"])}) if repeated else None,
+            templates=Templates(**status["attemptTemplates"]) if "attemptTemplates" in status else None,
             delays=delays,
             start_retry=status.get("startRetry", ""),
             slow_starts=status.get("slowStarts", 0),
@@ -183,6 +197,8 @@ class PersistedState:
         }
         optional = {
             "inPlaceRestarts": self.in_place_restarts,
+            "attemptTemplates": self.templates and asdict(self.templates),
+            "repetition": self.repetition and asdict(self.repetition) | {"since": text(self.repetition.since)},
             "startRetry": self.start_retry,
             "slowStarts": self.slow_starts,
             "nodes": [record.to_json() for record in self.nodes],
@@ -216,6 +232,10 @@ class PersistedState:
             restarts=self.restarts + sum(failure.counted for failure in failures),
             delays=delays,
         )
+
+    def retrying_by(self, time: float) -> "PersistedState":
+        """Return the state in which no backoff lasts beyond this time."""
+        return replace(self, delays={scope: replace(d, until=min(d.until, time)) for scope, d in self.delays.items()})
 
     def incarnation(self, replica: str, now: float) -> int:
         """Return the incarnation for a replica's next pod.

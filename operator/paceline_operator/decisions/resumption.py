@@ -27,6 +27,12 @@ def resumes(observed: Observed) -> bool:
     return policy is not None and (policy.resume is Resume.AUTO or observed.state.trained)
 
 
+def saves_when_stopped(observed: Observed, status: Mapping[str, Any]) -> bool:
+    """Return True if stopping the pods saves a checkpoint. An optional one exists only for a script that reports it."""
+    policy = observed.spec.checkpoint
+    return policy is not None and (not policy.optional or "checkpoint" in status)
+
+
 def needs_dry_run(observed: Observed) -> bool:
     """Return True if the script has shown that it needs a batch in every epoch, even those that a resume skips."""
     return pod_failures.kind(restart_policy.BATCH_NEEDED) in observed.state.restarts_by_reason.get(Role.WORKER, {})

@@ -19,6 +19,7 @@ from paceline_operator.decisions import (
     health_condition,
     results_condition,
     resumption,
+    sidecar_condition,
 )
 from paceline_operator.decisions.current_phase import CurrentPhase, current_phase, is_scaled, started
 from paceline_operator.decisions.decision import Decision, Observed, pods_of
@@ -43,6 +44,7 @@ CONDITIONS = (
     gpu_condition.TYPE,  # Only while it holds.
     MEMORY_GROWING,  # Only while it holds.
     health_condition.TYPE,  # Only while it holds.
+    sidecar_condition.TYPE,  # Only while it holds.
     results_policy.CONDITION,  # Only with spec.results.
     "Suspended",
     "Succeeded",
@@ -100,6 +102,8 @@ def status(
         facts[MEMORY_GROWING] = growing
     if unhealthy := health_condition.decide(progress, before):
         facts[health_condition.TYPE] = unhealthy
+    if sidecar := sidecar_condition.decide(observed):
+        facts[sidecar_condition.TYPE] = sidecar
     if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
         facts[results_policy.CONDITION] = results
     is_measured = not _is_unmeasured(decision.state, current, progress)

@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from paceline_core.spec import TrainingSpec
-from paceline_operator.definition import status_schema, validation_rules
+from paceline_operator.definition import status_schema, update_rules, validation_rules
 from paceline_operator.definition.pod_template_schema import with_kubernetes_fields
 from paceline_operator.definition.status_schema import Schema
 from paceline_operator.objects import labels
@@ -79,7 +79,7 @@ def schema() -> Schema:
         "type": "object",
         "description": "Trains one PyTorch model on many machines.",
         "required": ["spec"],
-        "x-kubernetes-validations": validation_rules.NAME_RULES,
+        "x-kubernetes-validations": [*validation_rules.NAME_RULES, *update_rules.of_resource()],
         "properties": {
             "apiVersion": {"type": "string", "description": "Always paceline.dev/v1alpha1."},
             "kind": {"type": "string", "description": "Always DistributedTraining."},

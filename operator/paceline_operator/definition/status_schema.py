@@ -13,7 +13,7 @@ RANGES = "[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*"
 
 def status() -> Schema:
     """Return the schema of the status that the operator writes."""
-    return _object(
+    written = _object(
         "Written by the operator.",
         **_state(),
         **_figures(),
@@ -23,6 +23,8 @@ def status() -> Schema:
         **_persisted_state(),
         **_cluster_trouble(),
     )
+    # Helm and Flux take a resource without a status for ready, but wait for one whose generation is not observed.
+    return written | {"default": {"observedGeneration": -1}}
 
 
 def _state() -> dict[str, Schema]:
@@ -31,8 +33,8 @@ def _state() -> dict[str, Schema]:
         type=_of(
             "string",
             "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
-            "GpuUnused, MemoryGrowing and Unhealthy (only while true), ResultsSaved (only with spec.results), "
-            "Suspended, "
+            "GpuUnused, MemoryGrowing, Unhealthy and SidecarFailed (only while true), "
+            "ResultsSaved (only with spec.results), Suspended, "
             "Succeeded, Failed, Finished or Stalled (only once failed).",
         ),
         status=_of("string", "True, False or Unknown."),
@@ -156,6 +158,11 @@ def _persisted_state() -> dict[str, Schema]:
         "attempt": _of("integer", "Number of times that the whole training has restarted."),
         "inPlaceRestarts": _of("integer", "Number of those restarts that kept pods and restarted their processes."),
         "attemptWorkers": _of("integer", "Number of worker pods that this attempt started with."),
+        "attemptTemplates": _whole(
+            "The pod templates that this attempt started with.",
+            digest=_of("string", "Their digest."),
+            processes=_of("integer", "Number of workers in each pod."),
+        ),
         "scalings": _of("integer", "Number of restarts caused by a change in the worker count."),
         "trained": _of("boolean", "Whether all workers of an earlier attempt had joined."),
         "injection": _whole(
@@ -178,6 +185,13 @@ def _persisted_state() -> dict[str, Schema]:
             "Restarts caused by failures, by role (worker or server) and kind of failure.", by_kind
         ),
         "failures": _list("The ten most recent failures.", failure),
+        "repetition": _whole(
+            "The latest error of the script, for runPolicy.noProgressSeconds.",
+            error=_of("string", "Its exception or exit code, and its line."),
+            step=_of("integer", "The step after which it occurred."),
+            since=_time("When it first occurred after that step."),
+            count=_of("integer", "Number of times that it has occurred since."),
+        ),
         "delays": _list("Current and past restart backoffs after consecutive failures.", delay, "scope"),
     }
 

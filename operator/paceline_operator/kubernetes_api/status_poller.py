@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import aiohttp
 import msgspec
 
+from paceline_core.spec import METRICS_PORT
 from paceline_core.status import Status
 from paceline_operator import clock
 from paceline_operator.decisions.observe import Pod
@@ -18,7 +19,6 @@ from paceline_operator.decisions.persisted_state import backoff
 from paceline_operator.decisions.training_answer import PARSE_ERRORS, TrainingProgress
 from paceline_operator.kubernetes_api.cluster import Key
 from paceline_operator.kubernetes_api.namespace_limit import NamespaceLimit
-from paceline_operator.objects.pods import METRICS_PORT
 
 POLL_TIMEOUT_SECONDS = 3.0
 AT_ONCE = 64
@@ -44,6 +44,7 @@ class _Target:
     run_id: str
     ip: str
     workers: int
+    port: int = METRICS_PORT
 
 
 class StatusPoller:
@@ -59,12 +60,12 @@ class StatusPoller:
         self._limit = NamespaceLimit(AT_ONCE, OF_ONE_NAMESPACE)
         self._large = NamespaceLimit(LARGE_AT_ONCE, 1)
 
-    def follow(self, key: Key, server: Pod | None, workers: int) -> TrainingProgress | None:
+    def follow(self, key: Key, server: Pod | None, workers: int, port: int = METRICS_PORT) -> TrainingProgress | None:
         """Poll `server` from now on, or stop polling if it is None. Return the training's latest known progress."""
         if server is None or server.ip is None:
             self.forget(key)
             return None
-        target = _Target(server.run_id, server.ip, workers)
+        target = _Target(server.run_id, server.ip, workers, port)
         if self._followed.get(key) != target:
             self._known.pop(key, None)
             self._wrong.pop(key, None)
@@ -163,6 +164,12 @@ class StatusPoller:
                 self._changed(key)
 
 
+def url(ip: str, port: int) -> str:
+    """Return the address of a pod's status."""
+    host = f"[{ip}]" if ":" in ip else ip
+    return f"http://{host}:{port}/status"
+
+
 def _session() -> aiohttp.ClientSession:
     connector = aiohttp.TCPConnector(force_close=True)  # There may be more trainings than file descriptors.
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=POLL_TIMEOUT_SECONDS))
@@ -171,9 +178,8 @@ def _session() -> aiohttp.ClientSession:
 async def _answer(session: aiohttp.ClientSession, target: _Target) -> bytes:
     """Return the body of a pod's /status response. Raises ValueError if it is too long."""
     body = bytearray()
-    host = f"[{target.ip}]" if ":" in target.ip else target.ip
     most = min(BYTES + target.workers * WORKER_BYTES, MAX_BYTES)
-    async with session.get(f"http://{host}:{METRICS_PORT}/status", allow_redirects=False) as response:
+    async with session.get(url(target.ip, target.port), allow_redirects=False) as response:
         async for part in response.content.iter_any():
             body += part
             if len(body) > most:

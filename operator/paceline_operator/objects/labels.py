@@ -23,6 +23,7 @@ ORDER = f"{GROUP}/order"  # The latest order to the entrypoint of a pod that can
 INJECTION = f"{GROUP}/injection"  # A hash of the settings with which the pod got its copy of Paceline.
 SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count when its certificates were issued.
 SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
+MANAGED_BY = "app.kubernetes.io/managed-by"
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.
 NAME = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")  # A valid training name.
 NOBODY = "0"  # A name that no training can have.
@@ -45,12 +46,17 @@ def secret_name(training: str, uid: str) -> str:
 
 def of_training(training: str) -> dict[str, str]:
     """Return the labels shared by all objects of a training."""
-    return {TRAINING: training, "app.kubernetes.io/managed-by": "paceline"}
+    return {TRAINING: training, MANAGED_BY: "paceline"}
 
 
 def of_pod(training: str, role: Role, ordinal: int, attempt: int) -> dict[str, str]:
     """Return a pod's labels."""
     return of_training(training) | {ROLE: str(role), ORDINAL: str(ordinal), ATTEMPT: str(attempt)}
+
+
+def merged(of_template: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Return a pod's labels. Its template may set MANAGED_BY, as Helm charts do, but not those that identify it."""
+    return {**of_template, **own} | {name: value for name, value in of_template.items() if name == MANAGED_BY}
 
 
 def of_injection(injection: Injection) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from paceline_core.spec import Transport
 from paceline_operator.objects import credentials, labels
-from paceline_operator.objects.pods import LINK_PORT, METRICS_PORT, WIRE_PORT, Object, Subject
+from paceline_operator.objects.pods import LINK_PORT, WIRE_PORT, Object, Subject
 
 
 def service(subject: Subject) -> Object:
@@ -17,7 +17,10 @@ def service(subject: Subject) -> Object:
             "clusterIP": "None",
             "publishNotReadyAddresses": True,  # Servers must be resolvable before all of them are ready.
             "selector": {labels.TRAINING: subject.name},
-            "ports": [_service_port("wire", WIRE_PORT), _service_port("metrics", METRICS_PORT)],
+            "ports": [
+                _service_port("wire", WIRE_PORT),
+                _service_port("metrics", subject.spec.observability.metrics_port),
+            ],
         },
     }
 
@@ -50,8 +53,9 @@ def network_policy(subject: Subject, operator_namespace: str, metrics_from: Sequ
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": operator_namespace}},
         "podSelector": {"matchLabels": labels.OPERATOR},
     }
-    last = METRICS_PORT + subject.spec.workers.processes - 1
-    ports = [{"protocol": "TCP", "port": METRICS_PORT} | ({"endPort": last} if last > METRICS_PORT else {})]
+    first = subject.spec.observability.metrics_port
+    last = first + subject.spec.workers.processes - 1
+    ports = [{"protocol": "TCP", "port": first} | ({"endPort": last} if last > first else {})]
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",

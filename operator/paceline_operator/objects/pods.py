@@ -3,11 +3,12 @@
 import hashlib
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
-from paceline_core.lifecycle import command_variables, devices, injection
+from paceline_core.lifecycle import command_variables, default_variables, devices, injection
 from paceline_core.lifecycle import in_place as contract
 from paceline_core.lifecycle.in_place import Action, Order
 from paceline_core.lifecycle.injection import Injection
@@ -18,13 +19,13 @@ from paceline_core.manifest.run_policy import RestartStrategy
 from paceline_core.reporting import metric_series
 from paceline_core.spec import Level, TrainingSpec, Transport
 from paceline_operator.decisions.decision import servers_of
-from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity
+from paceline_operator.decisions.persisted_state import Templates
+from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity, security_contexts
 from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, ServerResources, named
 
 Object = dict[str, Any]
 WIRE_PORT = 7070
 LINK_PORT = 7071
-METRICS_PORT = 9090
 RENDEZVOUS_PORT = 23456  # As in a PyTorchJob, where a container's port with the name below replaces it.
 RENDEZVOUS_PORT_NAME = "pytorchjob-port"
 EVERYWHERE = "[::]"  # All IPv4 and IPv6 addresses.
@@ -37,9 +38,6 @@ SHARED_MEMORY_VOLUME = "paceline-shm"
 RESULTS_VOLUME = "paceline-results"
 EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}}
 TERMINATION_LOG = "/dev/termination-log"
-ROOT = 0  # user ID
-# For a Prometheus that discovers pods by annotation.
-SCRAPE_ANNOTATIONS = {"prometheus.io/scrape": "true", "prometheus.io/port": str(METRICS_PORT)}
 ENTRYPOINT = "paceline.entrypoint"
 SERVER = "paceline.server"
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
@@ -72,6 +70,13 @@ class Subject:
         scalings = training.get("status", {}).get("scalings", 0)
         return cls(metadata["name"], metadata["namespace"], metadata["uid"], spec, raw, scalings)
 
+    @cached_property
+    def templates(self) -> Templates:
+        """Return the version of the pod templates, which does not depend on the operator's."""
+        both = [self.raw["workers"]["template"], self.raw.get(self.spec.member, {}).get("template")]
+        digest = hashlib.sha256(json.dumps(both, sort_keys=True).encode()).hexdigest()[:16]
+        return Templates(digest, self.spec.workers.processes)
+
     @property
     def metadata(self) -> Object:
         """Return the metadata common to all of the training's objects."""
@@ -81,6 +86,7 @@ class Subject:
             "name": self.name,
             "uid": self.uid,
             "controller": True,
+            "blockOwnerDeletion": True,  # A deletion in the foreground waits for this object.
         }
         return {"namespace": self.namespace, "labels": labels.of_training(self.name), "ownerReferences": [owner]}
 
@@ -116,6 +122,7 @@ class PodBuilder:
         launch = replace(
             _launch(subject, role, attempt, pod_templates.mounts(container)),
             grace=float(template["spec"].get("terminationGracePeriodSeconds", GRACE_SECONDS)),
+            termination_log=container.get("terminationMessagePath") or TERMINATION_LOG,
             resume=NEWEST if resumes else None,
             in_place=in_place,
             needs_dry_runs=needs_dry_runs,
@@ -124,7 +131,7 @@ class PodBuilder:
         self._takes_orders = _takes_orders(subject.spec, template["spec"])
         has_host_ipc = bool(template["spec"].get("hostIPC"))
         python = injected.python if injected else None
-        main = _confined(_container(subject, container, launch, has_host_ipc, self._takes_orders, python))
+        main = _container(subject, container, launch, has_host_ipc, self._takes_orders, python)
         self._spec = _pod_spec(subject, template["spec"], main)
         self._injected = injected
         if injected:
@@ -147,7 +154,7 @@ class PodBuilder:
             own[labels.INJECTION] = labels.of_injection(self._injected)
         if self._takes_orders:
             own[labels.ORDER] = Order(action=Action.START, attempt=self._attempt).to_text()
-        scraped, annotations = (labels.SCRAPED, SCRAPE_ANNOTATIONS) if _is_scraped(subject.spec, role) else ({}, {})
+        scraped, annotations = _scraping(subject.spec, role)
         names = labels.of_pod(subject.name, role, ordinal, self._attempt)
         return {
             "apiVersion": "v1",
@@ -155,7 +162,7 @@ class PodBuilder:
             "metadata": {
                 **subject.metadata,
                 "name": name,
-                "labels": {**scraped, **self._metadata.get("labels", {}), **names},
+                "labels": {**scraped, **labels.merged(self._metadata.get("labels", {}), names)},
                 "annotations": {**annotations, **self._metadata.get("annotations", {}), **own},
             },
             "spec": {
@@ -210,7 +217,8 @@ def problems(subject: Subject) -> list[str]:
         where = f"spec.{path}.template.spec"
         taken = {v.get("name") for v in spec.get("volumes", ())} & reserved
         out += [f"{where}.volumes: the name {name} is reserved by Paceline; choose another" for name in sorted(taken)]
-        out += [wrong for container in spec["containers"] for wrong in _wrong_container(container, where)]
+        out += [wrong for container in spec["containers"] for wrong in _reserved_variables(container, where)]
+        out += quantity.problems(subject.raw.get(path, {}).get("template", {}).get("spec", {}), where)
         names = [c["name"] for c in spec["containers"]]
         if role is not Role.WORKER and SERVER_CONTAINER not in names:
             out.append(f"{where}.containers: needs one named `{SERVER_CONTAINER}`; found: {', '.join(names)}")
@@ -220,6 +228,9 @@ def problems(subject: Subject) -> list[str]:
             PodBuilder(subject, role, 0).pod(0)
     if (misfit := devices.problem(subject.spec.workers)) is not None:
         out.append(misfit)
+    first = subject.spec.observability.metrics_port
+    if any(first <= port < first + subject.spec.workers.processes for port in (WIRE_PORT, LINK_PORT)):
+        out.append(f"spec.observability.metricsPort: Paceline uses {WIRE_PORT} and {LINK_PORT}; choose another port")
     security = subject.spec.security
     if security.transport is Transport.TLS and security.certificate_seconds < credentials.LEAST_SECONDS:
         least = f"{credentials.LEAST_SECONDS:g}"
@@ -231,15 +242,9 @@ def problems(subject: Subject) -> list[str]:
     return out if checkpoint_problem is None else [checkpoint_problem]
 
 
-def _wrong_container(container: Mapping[str, Any], where: str) -> list[str]:
-    path = f"{where}.containers[{container['name']}]"
+def _reserved_variables(container: Mapping[str, Any], where: str) -> list[str]:
     own = [e["name"] for e in container.get("env", ()) if e["name"].startswith(PREFIX)]
-    out = [f"{path}.env: {name} is set by the operator" for name in own]
-    try:
-        quantity.number(_limits(container).get("cpu", 0))
-    except ValueError as error:
-        out.append(f"{path}.resources.limits.cpu: {error}")
-    return out
+    return [f"{where}.containers[{container['name']}].env: {name} is set by the operator" for name in own]
 
 
 def training_id(uid: str, attempt: int) -> str:
@@ -269,12 +274,11 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Lau
         servers=tuple(f"{name}.{subject.name}.{subject.namespace}.svc:{WIRE_PORT}" for name in names),
         replaced=subject.spec.replaces_alone,
         listen=f"{EVERYWHERE}:{WIRE_PORT}",
-        metrics=f"{EVERYWHERE}:{METRICS_PORT}",
+        metrics=f"{EVERYWHERE}:{subject.spec.observability.metrics_port}",
         tls=TLS_FOLDER if subject.spec.security.transport is Transport.TLS else None,
         output=OUTPUT_FOLDER if OUTPUT_FOLDER in mounts else None,
         results=results.location(subject.name, subject.uid) if results else None,
         weights=results_policy.SCRATCH if results else None,
-        termination_log=TERMINATION_LOG,
         shares_gpu=devices.are_shared(subject.spec.workers),
         rendezvous=_rendezvous(subject) if subject.spec.runs_command else "",
         extra=extra,
@@ -321,12 +325,13 @@ def _container(
         **container,
         "command": [*injection.program(ENTRYPOINT, python), *command],
         "env": [
+            *(_from_sources(environment.keys() - own) if container.get("envFrom") else ()),
             *({"name": k, "value": v} for k, v in environment.items() if k not in own),
             NODE,
             *container.get("env", ()),
         ],
-        "ports": [*container.get("ports", ()), *_ports(launch, subject.spec)],
-        "terminationMessagePath": TERMINATION_LOG,
+        "ports": _with_ports(container.get("ports", ()), _ports(launch, subject.spec)),
+        "terminationMessagePath": launch.termination_log,
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
     mounts = [*container.get("volumeMounts", ())]
@@ -343,12 +348,28 @@ def _container(
     return out
 
 
-def _ports(launch: Launch, spec: TrainingSpec) -> list[Object]:
+def _from_sources(names: Collection[str]) -> list[Object]:
+    """Return the variables that keep what `envFrom` has set, before the operator's defaults replace it."""
+    return [{"name": name, "value": value} for name, value in default_variables.references(names).items()]
+
+
+def _ports(launch: Launch, spec: TrainingSpec) -> dict[str, int]:
     """Return a server's wire and metrics ports, or one metrics port per worker process: metrics, metrics-1, ..."""
+    first = spec.observability.metrics_port
     if launch.role is not Role.WORKER:
-        return [{"name": "wire", "containerPort": WIRE_PORT}, {"name": "metrics", "containerPort": METRICS_PORT}]
-    names = ("metrics", *(f"metrics-{i}" for i in range(1, spec.workers.processes)))
-    return [{"name": name, "containerPort": METRICS_PORT + i} for i, name in enumerate(names)]
+        return {"wire": WIRE_PORT, "metrics": first}
+    return {f"metrics-{i}" if i else "metrics": first + i for i in range(spec.workers.processes)}
+
+
+def _with_ports(own: Sequence[Object], added: Mapping[str, int]) -> list[Object]:
+    """Return a container's own ports and the added ones. A name that is taken gets a suffix, which scrapes accept."""
+    taken = {port.get("name"): port.get("containerPort") for port in own}
+    ports = list(own)
+    for name, number in added.items():
+        if taken.get(name) != number:
+            other = f"{name.partition('-')[0]}-{number}"
+            ports.append({"name": other if name in taken else name, "containerPort": number})
+    return ports
 
 
 def _threads(container: Mapping[str, Any], spec: TrainingSpec) -> int:
@@ -374,10 +395,8 @@ def _pod_spec(subject: Subject, template_spec: Mapping[str, Any], main: Object) 
     """Return the template's pod spec with this main container and the settings common to all training pods."""
     spec = {
         **template_spec,
-        "containers": [main if c["name"] == main["name"] else _confined(c) for c in template_spec["containers"]],
+        "containers": [main if c["name"] == main["name"] else c for c in template_spec["containers"]],
     }
-    if "initContainers" in spec:
-        spec["initContainers"] = [_confined(c) for c in spec["initContainers"]]
     mounted = {m.get("name") for c in spec["containers"] for m in c.get("volumeMounts", ())}
     missing = mounted - {volume.get("name") for volume in spec.get("volumes", ())}
     empty_dirs = [{"name": name, "emptyDir": settings} for name, settings in EMPTY_DIRS.items() if name in missing]
@@ -386,11 +405,10 @@ def _pod_spec(subject: Subject, template_spec: Mapping[str, Any], main: Object) 
         "automountServiceAccountToken": False,
         # On the host's network, a pod would otherwise use the node's resolver, which does not know the servers.
         **({"dnsPolicy": "ClusterFirstWithHostNet"} if spec.get("hostNetwork") else {}),
-        **spec,
+        **security_contexts.added_to(spec),
         "volumes": [*spec.get("volumes", ()), *empty_dirs],
         "restartPolicy": "Never",
         "subdomain": subject.name,
-        "securityContext": _pod_security(spec),
     }
 
 
@@ -402,24 +420,11 @@ def _certificate_volume(subject: Subject, role: Role, ordinal: int) -> list[Obje
     return [{"name": TLS_VOLUME, "secret": {"secretName": name, "items": items}}]
 
 
-def _pod_security(spec: Mapping[str, Any]) -> Object:
-    """Return a pod securityContext that meets Pod Security *restricted*, unless the template overrides it."""
-    context = spec.get("securityContext", {})
-    containers = (*spec["containers"], *spec.get("initContainers", ()))
-    users = [context.get("runAsUser"), *(c["securityContext"].get("runAsUser") for c in containers)]
-    not_root = {} if ROOT in users else {"runAsNonRoot": True}  # The kubelet would refuse to start a root container.
-    return {**not_root, "seccompProfile": {"type": "RuntimeDefault"}, **context}
+def _scraping(spec: TrainingSpec, role: Role) -> tuple[Mapping[str, str], Mapping[str, str]]:
+    """Return the labels and the annotations by which Prometheus finds a pod.
 
-
-def _confined(container: Mapping[str, Any]) -> Object:
-    """Return the container with the settings of Pod Security *restricted*, unless the template overrides them."""
-    context = container.get("securityContext", {})
-    confined: Object = {"capabilities": {"drop": ["ALL"]}}
-    if not (context.get("privileged") or "CAP_SYS_ADMIN" in context.get("capabilities", {}).get("add", ())):
-        confined["allowPrivilegeEscalation"] = False  # The API server rejects this together with either of those.
-    return {**container, "securityContext": {**confined, **context}}
-
-
-def _is_scraped(spec: TrainingSpec, role: Role) -> bool:
-    """Return True if Prometheus scrapes this role. At level Aggregated, the servers report for the workers."""
-    return role is not Role.WORKER or metric_series.level(spec) is not Level.AGGREGATED
+    At level Aggregated, the servers report for the workers.
+    """
+    if role is Role.WORKER and metric_series.level(spec) is Level.AGGREGATED:
+        return {}, {}
+    return labels.SCRAPED, {"prometheus.io/scrape": "true", "prometheus.io/port": str(spec.observability.metrics_port)}

@@ -3,8 +3,16 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from paceline_core.lifecycle.repeated_failures import LEAST_FAILURES, Repetition
 from paceline_core.manifest import results_policy
-from paceline_operator.decisions import checkpoint_condition, gpu_condition, health_condition, images, status
+from paceline_operator.decisions import (
+    checkpoint_condition,
+    gpu_condition,
+    health_condition,
+    images,
+    sidecar_condition,
+    status,
+)
 from paceline_operator.decisions.current_phase import STALLED
 
 Object = Mapping[str, Any]
@@ -37,8 +45,9 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
         yield "Warning", reason, message
     if (unused := gpu_condition.message(after)) and not gpu_condition.message(before):
         yield "Warning", gpu_condition.REASON, unused
-    if (growing := _condition(after, status.MEMORY_GROWING)) and not _condition(before, status.MEMORY_GROWING):
-        yield "Warning", growing["reason"], growing["message"]
+    for name in (status.MEMORY_GROWING, sidecar_condition.TYPE):
+        if (holds := _condition(after, name)) and not _condition(before, name):
+            yield "Warning", holds["reason"], holds["message"]
     unhealthy = _condition(after, health_condition.TYPE)
     if unhealthy and unhealthy["reason"] != _condition(before, health_condition.TYPE).get("reason"):
         yield "Warning", unhealthy["reason"], unhealthy["message"]
@@ -47,6 +56,7 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
     if results and results["status"] != "True" and is_new:
         yield "Warning", results["reason"], results["message"]
     yield from _avoided_nodes(before, after)
+    yield from _repeated_failure(before, after)
     was = _straggler(before)
     is_now = _straggler(after)
     condition = _condition(after, status.STRAGGLING)
@@ -61,6 +71,13 @@ def _avoided_nodes(before: Object, after: Object) -> Iterator[tuple[str, str, st
     for node in after.get("nodes", ()):
         if node["avoided"] and node["name"] not in known:
             yield "Warning", "NodeAvoided", f"new pods avoid node {node['name']}, where {node['message']}"
+
+
+def _repeated_failure(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
+    counts = [each.get("repetition", {}).get("count", 0) for each in (before, after)]
+    if counts[0] < LEAST_FAILURES <= counts[1] and after["phase"] != "Failed":
+        repetition = Repetition(**{**after["repetition"], "since": 0.0})
+        yield "Warning", "RepeatedFailure", f"{repetition}; runPolicy.noProgressSeconds limits how long that may last"
 
 
 def _straggler(training_status: Object) -> str | None:

@@ -216,6 +216,15 @@ def test_old_cluster_is_named_before_anything_is_deleted(cluster, old, field, pu
     assert all(copy["spec"]["runPolicy"]["suspend"] for copy in cluster.created[1:])
 
 
+def test_script_gets_a_limit_on_restarts_without_progress_where_the_cluster_knows_it(cluster, tmp_path):
+    (tmp_path / "train.py").touch()
+    submission = Submission.of_script(Script(tmp_path / "train.py", image="own"))
+    assert cluster.submit(submission)["spec"]["runPolicy"] == {"noProgressSeconds": 1800}
+    rejected = {"reason": "InvalidSpec", "message": "spec.runPolicy.noProgressSeconds: unknown field"}
+    cluster.verdict = lambda spec: rejected if "noProgressSeconds" in spec["runPolicy"] else {"phase": "Suspended"}
+    assert cluster.submit(submission)["spec"]["runPolicy"] == {}
+
+
 def test_follow_works_without_results_under_an_old_operator(cluster):
     cluster.verdict = rejecting("spec.results")
     assert "results" not in cluster.submit(a_submission().with_held_results(), exclude_results=["data/"])["spec"]
@@ -224,7 +233,11 @@ def test_follow_works_without_results_under_an_old_operator(cluster):
 
 @pytest.mark.parametrize(
     ("status", "cause"),
-    [({}, "no operator has answered"), ({"reason": "InvalidSpec", "message": "bad port"}, "bad port")],
+    [
+        ({}, "no operator has answered"),
+        ({"observedGeneration": -1}, "no operator has answered"),
+        ({"reason": "InvalidSpec", "message": "bad port"}, "bad port"),
+    ],
 )
 def test_training_is_replaced_only_by_one_that_the_operator_accepts(cluster, monkeypatch, status, cause):
     monkeypatch.setattr(operator_check, "ANSWER_SECONDS", 0)

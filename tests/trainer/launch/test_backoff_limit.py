@@ -51,6 +51,24 @@ def worker(name: str, failure: dict[str, Any]) -> Any:
     return SimpleNamespace(name=name, is_worker=True, failure=lambda: failure)
 
 
+@pytest.mark.slow
+@pytest.mark.sweep_except("no progress")
+@pytest.mark.parametrize(
+    ("last_line", "restarts", "why"),
+    [
+        ("{}['label']", 2, "KeyError at train.py:4 has occurred 3 times in a row without a newer step"),
+        ("raise SystemExit(42)", 0, "The exit code 42 is in runPolicy.failOnExitCodes"),
+    ],
+    ids=["no progress", "exit code"],
+)
+def test_bug_is_not_retried_up_to_the_limit(run: Run, last_line: str, restarts: int, why: str) -> None:
+    script = f"import torch, torch.distributed as dist\ndist.init_process_group('gloo')\ndist.barrier()\n{last_line}\n"
+    policy = {"backoffLimit": 100, "noProgressSeconds": 0.1, "failOnExitCodes": [42]}
+    outcome = run(script, strategy="AllReduce", workers=1, runPolicy=policy)
+    assert (outcome.code, len(outcome.result["restarts"])) == (1, restarts), outcome.output
+    assert why in outcome.result["error"]["explanation"]["message"]
+
+
 def test_fallback_to_full_restart_is_uncounted_only_once(history: RunHistory) -> None:
     assert history.should_restart_all(LOST_A_PEER)
     assert "not counted as a restart" in history.prepare_restart(LOST_A_PEER, None)

@@ -17,10 +17,9 @@ from paceline_core.bounds import MAX_NAMES
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.launch import Role, replicas
 from paceline_core.manifest import validation
-from paceline_core.spec import API_VERSION, TrainingSpec, is_ring
+from paceline_core.spec import API_VERSION, METRICS_PORT, TrainingSpec, is_ring
 from paceline_core.status import GoodputStatus
 
-METRICS_PORT = 9090  # The port of the first process in each pod.
 ENDED = ("Succeeded", "Failed")
 STATUS_SECONDS = 5.0  # A NetworkPolicy that drops the proxy's request shows only as a timeout.
 UNREACHED = ("Timeout", "ServiceUnavailable", "InternalError", "Forbidden")  # Reasons to try a port-forward instead.
@@ -78,7 +77,7 @@ class ClusterTraining:
     """
 
     period = 2.0
-    page_port = METRICS_PORT
+    page_port = METRICS_PORT  # That of each pod's first process, which is known once the resource has been read.
 
     def __init__(self, training: str, namespace: str, kubectl: Kubectl) -> None:
         self.kubectl = kubectl
@@ -131,7 +130,7 @@ class ClusterTraining:
         return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
 
     def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[..., Any]:
-        # The processes of a worker pod listen on consecutive ports, starting at METRICS_PORT.
+        # The processes of a worker pod listen on consecutive ports, starting at `page_port`.
         pod, process = divmod(ordinal, spec.workers.processes if role is Role.WORKER else 1)
         return partial(self._request, f"{self.training}-{role}-{pod}", process, page)
 
@@ -147,6 +146,7 @@ class ClusterTraining:
             raise SpecError([self._trouble(error)]) from None
         if not isinstance(body, dict):
             raise SpecError([f"{path}: returned an invalid resource"])
+        self.page_port = int(((body.get("spec") or {}).get("observability") or {}).get("metricsPort", METRICS_PORT))
         return body
 
     def _trouble(self, error: KubectlError) -> str:
@@ -165,7 +165,7 @@ class ClusterTraining:
             raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
 
     def _request(self, pod: str, process: int, page: str, query: str = "") -> Any:
-        port = METRICS_PORT + process
+        port = self.page_port + process
         path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}:{port}/proxy/{page}" + (f"?{query}" if query else "")
         try:
             if self._needs_forwarding:

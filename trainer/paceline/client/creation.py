@@ -125,12 +125,15 @@ class Creation:
         try:
             existing = self._dry_run(replace)
             deletes = fresh or existing is not None
-            if deletes or "results" in spec:
+            if deletes or "results" in spec or "noProgressSeconds" in (spec.get("runPolicy") or {}):
                 operator_check.check(self._api, self._document, deletes, self._warn)
         except SpecError as error:
             unknown = operator_check.unknown_fields(error)
             if not unknown:
                 raise
+            if "spec.runPolicy.noProgressSeconds" in unknown and self._submission.is_generated:
+                del spec["runPolicy"]["noProgressSeconds"]
+                return self._check_manifest(replace, fresh)
             if "spec.results" not in unknown or not self._holds_results():
                 raise operator_check.too_old(unknown) from None
             del spec["results"]

@@ -104,6 +104,8 @@ def too_old(fields: list[str]) -> SpecError:
 
 def _first_status(api: Api, name: str) -> Object:
     deadline = time.monotonic() + ANSWER_SECONDS
-    while not (status := (api.get(TRAININGS, name) or {}).get("status")) and time.monotonic() < deadline:
+    while not (status := (api.get(TRAININGS, name) or {}).get("status") or {}).keys() - {"observedGeneration"}:
+        if time.monotonic() >= deadline:
+            return {}  # It has at most the CRD's default.
         time.sleep(POLL_SECONDS)
-    return status or {}
+    return status

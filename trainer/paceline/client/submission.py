@@ -19,6 +19,7 @@ from paceline.client.code_files import CodeFiles
 from paceline.client.pod_settings import VOLUME_SCHEME, VolumePath
 from paceline.launch.result_files import UID
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle.repeated_failures import SUGGESTED_SECONDS
 from paceline_core.manifest import validation
 from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
@@ -41,6 +42,7 @@ class Submission:
     take_over: bool = False
     resume_from: str | None = None
     command: str = "paceline submit ..."  # The command line that messages repeat.
+    is_generated: bool = False  # The user has not written the manifest, so an older cluster may get fewer settings.
 
     @classmethod
     def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -64,7 +66,7 @@ class Submission:
         if not files.includes(located):
             raise _not_sent(path)
         document = replace(script, path=located.relative_to(files.folder)).manifest()
-        return cls(document, files, private_variables=tuple(script.env))
+        return cls(_without_endless_retries(document), files, private_variables=tuple(script.env), is_generated=True)
 
     @classmethod
     def of_command(cls, command: Command, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -78,7 +80,7 @@ class Submission:
         document = command.manifest()
         files = CodeFiles.of(Path(code or Path.cwd()), exclude)
         _check_script(pod_settings.trainer_of(document), files)
-        return cls(document, files, private_variables=tuple(command.env))
+        return cls(_without_endless_retries(document), files, private_variables=tuple(command.env), is_generated=True)
 
     @classmethod
     def of_manifest(cls, file: str | Path, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -252,6 +254,11 @@ def _check_script(trainer: dict[str, Any], files: CodeFiles) -> None:
         if path.is_file():
             raise _not_sent(path)
         raise SpecError([f"{path}: there is no such script; check the manifest's command and --code"])
+
+
+def _without_endless_retries(document: dict[str, Any]) -> dict[str, Any]:
+    policy = {"noProgressSeconds": SUGGESTED_SECONDS} | document["spec"].get("runPolicy", {})
+    return document | {"spec": document["spec"] | {"runPolicy": policy}}
 
 
 def _not_sent(path: Path) -> SpecError:

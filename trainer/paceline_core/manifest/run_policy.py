@@ -1,6 +1,7 @@
 """The lifecycle of a training: deadlines, restarts and cleanup."""
 
 from enum import StrEnum
+from typing import Annotated
 
 from pydantic import Field
 
@@ -41,6 +42,18 @@ class RunPolicy(Strict):
     backoff_limit: int = Field(
         default=3, ge=0, le=MAX_COUNT, description="Restarts allowed before the training fails. Default: 3."
     )
+    fail_on_exit_codes: tuple[Annotated[int, Field(ge=1, le=255)], ...] = Field(
+        default=(),
+        max_length=255,
+        description="Exit codes of a worker that fail the training at once, without a restart. Default: none.",
+    )
+    no_progress_seconds: float | None = Field(
+        default=None,
+        gt=0,
+        le=LONGEST_SECONDS,
+        description="Fail the training once it has failed for this long, and at least three times, with the same "
+        "exception in the same line and without a newer step. Default: never.",
+    )
     restart_strategy: RestartStrategy = Field(
         default=RestartStrategy.IN_PLACE,
         description="Whether a full restart keeps the healthy pods and restarts their processes, or recreates all "
@@ -77,5 +90,11 @@ class RunPolicy(Strict):
 
     def for_processes(self) -> "RunPolicy":
         """Return the policy without the operator's newer fields, which an older trainer would reject."""
-        names = ("restart_strategy", "max_avoided_nodes", "protect_from_autoscalers")
+        names = (
+            "restart_strategy",
+            "max_avoided_nodes",
+            "protect_from_autoscalers",
+            "fail_on_exit_codes",
+            "no_progress_seconds",
+        )
         return self.model_copy(update={name: RunPolicy.model_fields[name].default for name in names})

@@ -54,7 +54,7 @@ def hold(observed: Observed, request: Request, workload: Workload | None) -> Tro
     if waiting and workload.digest != request.digest:
         return _queued(request.queue)
     if workload.workers != observed.spec.workers.replicas:
-        return Trouble("Scaling", "workers.replicas was changed, so the training saves a checkpoint and queues again")
+        return Trouble("Scaling", "workers.replicas was changed, so the training stops and queues again")
     if not workload.is_active:
         why = workload.why(EVICTED).message or "its spec.active is false"
         fix = "suspend and resume the training to queue it again"

@@ -5,6 +5,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from paceline_core.lifecycle.launch import Role
@@ -18,6 +19,7 @@ QUEUE_LABEL = f"{GROUP}/queue-name"
 PRIORITY_LABEL = f"{GROUP}/priority-class"
 TIME_LIMIT_LABEL = f"{GROUP}/max-exec-time-seconds"
 PROVISIONING_PREFIX = f"provreq.{GROUP}/"  # Of annotations that are parameters of a ProvisioningRequest.
+TRUE = ("1", "t", "T", "true", "True", "TRUE")  # As Kueue reads an annotation.
 MAX_COUNT = 2**31 - 1
 DIGEST = f"{labels.GROUP}/request"  # An annotation: the digest of what the Workload was built from.
 # What Kueue and its admission checks need to know of a pod. Its environment and secrets stay out of the Workload.
@@ -101,15 +103,23 @@ def _pod_set(subject: Subject, role: Role, pods: int) -> Object:
 
 def _topology_request(annotations: Mapping[str, str]) -> Object:
     """Translate Kueue's annotations for topology-aware scheduling into a pod set's request."""
-    slice_level = annotations.get(f"{GROUP}/podset-slice-required-topology")
-    slice_size = count(annotations.get(f"{GROUP}/podset-slice-size"))
-    slices = {"podSetSliceRequiredTopology": slice_level, "podSetSliceSize": slice_size}
-    request = slices if slice_level and slice_size else {}
+    request = _slices(annotations)
     for mode in ("required", "preferred"):
         if level := annotations.get(f"{GROUP}/podset-{mode}-topology"):
-            return {mode: level, **request}
-    is_unconstrained = annotations.get(f"{GROUP}/podset-unconstrained-topology") == "true"
-    return {"unconstrained": True, **request} if is_unconstrained else request
+            group = annotations.get(f"{GROUP}/podset-group-name")
+            return {mode: level, **request, **({"podSetGroupName": group} if group else {})}
+    unconstrained = annotations.get(f"{GROUP}/podset-unconstrained-topology")
+    return request if unconstrained is None else {"unconstrained": unconstrained in TRUE, **request}
+
+
+def _slices(annotations: Mapping[str, str]) -> Object:
+    if layers := annotations.get(f"{GROUP}/podset-slice-required-topology-constraints"):
+        with suppress(ValueError, RecursionError):
+            layers = json.loads(layers)
+        return {"podsetSliceRequiredTopologyConstraints": layers}  # The API server refuses any but a valid list.
+    level = annotations.get(f"{GROUP}/podset-slice-required-topology")
+    size = count(annotations.get(f"{GROUP}/podset-slice-size"))
+    return {"podSetSliceRequiredTopology": level, "podSetSliceSize": size} if level and size else {}
 
 
 def _reduced(spec: Mapping[str, Any], fields: tuple[str, ...]) -> Object:

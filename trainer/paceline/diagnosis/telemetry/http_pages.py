@@ -33,6 +33,7 @@ from paceline.diagnosis.telemetry.metrics import PEERS_REJECTED, Instruments
 METHOD = "GET"
 HTML = "text/html; charset=utf-8"
 TEXT = "text/plain; charset=utf-8"
+MOVE_PORT = "choose a free port with spec.observability.metricsPort"
 PATHS = {  # Content type by path. Each process serves a subset of these.
     "/metrics": CONTENT_TYPE_LATEST,
     "/trace": "application/json",
@@ -261,6 +262,16 @@ def serve(
     server = Server(listen(address), responses, texts, metrics, actions or {})
     threading.Thread(target=_serve, args=(server,), name="web", daemon=True).start()
     return server
+
+
+def serve_if_free(
+    address: str, metrics: Instruments, pages: Mapping[str, Page], actions: Mapping[str, Action] | None = None
+) -> None:
+    """Serve a worker's pages, or warn if another program has the port. A training does not need them."""
+    try:
+        serve(address, metrics, pages, actions=actions)
+    except OSError as error:
+        print(f"paceline: no metrics are served at {address}: {error.strerror}; {MOVE_PORT}", file=sys.stderr)
 
 
 def _made(page: Page) -> Callable[[], tuple[Mapping[str, str], bytes]]:

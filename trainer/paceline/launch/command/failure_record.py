@@ -16,7 +16,7 @@ TEXT_LENGTH = 500
 
 def describe(
     end: CommandEnd, logged: Mapping[int, ProcessEnd | None], notes: Sequence[Note], of_job: Explanation | None
-) -> dict[str, str | bool] | None:
+) -> dict[str, str | int] | None:
     """Return the fields of the failure file, or None if the end of the pod's log says more than the ranks do.
 
     `logged` has the pod's ranks, each with the end in its log. `of_job` is the coordinator's explanation.
@@ -40,4 +40,6 @@ def describe(
         "killed": bool(own) and found.cause == FailureCause.SIGNAL,
         "message": text if is_refused else f"{found.message}: {text}" if text else found.message,
         "traceback": note.traceback if note else "",
+        "line": found.line or "",
+        "step": found.step or 0,
     }

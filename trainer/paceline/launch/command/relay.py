@@ -94,10 +94,7 @@ class Relay:
             _warn(f"the command continues without being measured: {error!r}")
 
     def _serve(self) -> None:
-        try:
-            http_pages.serve(self._launch.metrics, self._metrics, {"/stacks": self._current_stacks})
-        except OSError as error:
-            _warn(f"no metrics are served at {self._launch.metrics}: {error.strerror}; leave that port to Paceline")
+        http_pages.serve_if_free(self._launch.metrics, self._metrics, {"/stacks": self._current_stacks})
 
     def _current_stacks(self) -> dict[str, Any]:
         oldest = time.monotonic() - FRESH_SECONDS

@@ -164,6 +164,8 @@ def cluster_only(request: Request) -> list[str]:
     ):
         if name in policy:
             ignored.append(f"spec.runPolicy.{field_name}")
+    if "metrics_port" in spec.observability.model_fields_set:
+        ignored.append("spec.observability.metricsPort")
     if spec.gang is not None:
         ignored.append("spec.gang")
     if spec.results is not None:

@@ -36,8 +36,8 @@ from paceline.training.checkpoint.storage.location import CheckpointLocation, st
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.errors import CheckpointDamaged, PacelineError
 from paceline_core.failures import symptoms
-from paceline_core.failures.states import FailureCause
-from paceline_core.lifecycle import restart_policy
+from paceline_core.failures.states import Explanation, FailureCause
+from paceline_core.lifecycle import repeated_failures, restart_policy
 from paceline_core.lifecycle.restart_policy import NEEDS_REPLACEMENT
 from paceline_core.result import Restart
 
@@ -71,6 +71,7 @@ class RunHistory:
         self._resumed = request.resume.manifest() if request.resume else None  # In the current attempt.
         self._damaged: list[Manifest] = []
         self._attempt = 1
+        self._repetition: repeated_failures.Repetition | None = None
         self._counted = 0  # Restarts that count against the limit.
         # (total, productive, lost by reason) seconds of each earlier attempt.
         self._spent: list[tuple[float, float, dict[str, float]]] = []
@@ -128,6 +129,7 @@ class RunHistory:
         """Return True if `replica` should be replaced while the others continue or wait for the replacement."""
         ended = [other for other in self.together(replica, replicas) if other.code()]
         alone = self._replaces_alone and replica.is_worker and replica in ended and all(map(self._is_lost, ended))
+        alone = alone and not any(self._fatal_exit_code(other) for other in ended)
         if not alone or not self._may_restart(self._is_counted(replica.failure(), self.has_replaced(replica))):
             return False
 
@@ -204,6 +206,24 @@ class RunHistory:
             return self.request.resume != self.first_request.resume or self.request.resume_root is not None
         can_resume = self._can_resume or failure["kind"] == restart_policy.BATCH_NEEDED
         return bool(failure.get("restart")) and can_resume and self._may_restart(self._is_counted(failure))
+
+    def why_not_again(self, failure: Mapping[str, Any], replicas: Sequence[Replica]) -> str | None:
+        """Note a failure that would restart all processes, and return why the run policy forbids that, or None."""
+        replica = next((each for each in replicas if each.name == failure["replica"]), None)
+        if replica is None or "explanation" not in failure or failure["victim"] or not self._is_counted(failure):
+            return None
+        own = replica.failure()
+        error = symptoms.of_record(replica.code(), own, own.get("output", "")).error
+        kind = "" if killed(replica) else repeated_failures.kind_of(error, replica.code() or 0)
+        found = Explanation(**failure["explanation"])
+        now = self.seconds()
+        self._repetition = repeated_failures.after_failure(self._spec, self._repetition, kind, found, now)
+        return self._fatal_exit_code(replica) or repeated_failures.without_progress(self._spec, self._repetition, now)
+
+    def _fatal_exit_code(self, replica: Replica) -> str | None:
+        code = replica.code() or 0
+        as_in_a_pod = SIGNALLED - code if code < 0 else code
+        return repeated_failures.fatal_exit_code(self._spec, as_in_a_pod) if replica.is_worker else None
 
     def prepare_restart(
         self, failure: Mapping[str, Any], status: Mapping[str, Any] | None, is_over: Callable[[], bool] = lambda: False

@@ -147,6 +147,9 @@ class RunMonitor:
         """Prepare a full restart and return True, or return False if there will be no further attempt."""
         if self._interrupts.count or self._failure is None or not self._history.should_restart_all(self._failure):
             return False
+        if (why := self._history.why_not_again(self._failure, self._processes.replicas)) is not None:
+            self._failure = with_hint({**self._failure, "restart": False}, why)
+            return False
         try:
             with slow_work.announce("reading the checkpoints", self._display.note):
                 message = self._history.prepare_restart(self._failure, self._last_status(), self._interrupts.once)

@@ -36,7 +36,7 @@ from paceline.launch.pod.working_directory import WorkingDirectory
 from paceline.launch.result_files import State
 from paceline.launch.signals import FORWARDED, NOT_FOUND, NOT_RUNNABLE, STOP_SIGNALS
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
-from paceline_core.lifecycle import in_place
+from paceline_core.lifecycle import default_variables, in_place
 from paceline_core.lifecycle.in_place import Exit
 from paceline_core.lifecycle.launch import PREFIX, Launch, Role, local_environments
 from paceline_core.manifest.launcher import Launcher
@@ -67,6 +67,7 @@ def main(arguments: Sequence[str]) -> int:
     if not command:
         print("usage: python -m paceline.entrypoint COMMAND [ARGUMENT ...]", file=sys.stderr)
         return 2
+    default_variables.restore(os.environ)
     try:
         environments = local_environments(os.environ)
     except ValueError as error:

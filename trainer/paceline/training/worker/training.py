@@ -24,7 +24,7 @@ from paceline.base.terminal import script_warnings
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.phase_hooks import CAPTURED
 from paceline.diagnosis.probe.step_rows import LastStep
-from paceline.diagnosis.telemetry.http_pages import serve
+from paceline.diagnosis.telemetry.http_pages import serve_if_free
 from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.backends import factory
 from paceline.training.backends.base import Backend, TrainingBackend, WorkerContext
@@ -150,7 +150,7 @@ class Training:
         self._progress = ProgressWatch(launch, self.clock, telemetry.sampler.loaders)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
         actions = {f"/{profiling.PAGE}": self._profiler.answer}
-        self._web = serve(metrics_address(launch.metrics), telemetry.metrics, pages, actions=actions)
+        serve_if_free(metrics_address(launch.metrics), telemetry.metrics, pages, actions)
         self._excepthook = sys.excepthook
         sys.excepthook = self._crashed
         self._exits = Exits()
