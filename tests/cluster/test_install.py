@@ -84,8 +84,11 @@ def test_trainings_survive_helm_uninstall(trainings: Trainings) -> None:
     gone = lambda: "No resources found" in kubectl("get", kinds, "-n", SYSTEM, "-l", "helm.sh/chart")  # noqa: E731
     wait_for(gone, "the operator to go")
     assert trainings.pods("kept")
-    install(SETTINGS)
-    trainings.kubectl("delete", "dt", "kept")
+    trainings.kubectl("create", "rolebinding", "owner", "--clusterrole=admin", "--user=owner")
+    try:
+        trainings.kubectl("delete", "dt", "kept", "--as=owner")
+    finally:
+        install(SETTINGS)
     wait_for(lambda: not trainings.pods("kept"), "the pods to go")
 
 

@@ -218,7 +218,7 @@ def test_old_cluster_is_named_before_anything_is_deleted(cluster, old, field, pu
 
 def test_script_gets_a_limit_on_restarts_without_progress_where_the_cluster_knows_it(cluster, tmp_path):
     (tmp_path / "train.py").touch()
-    submission = Submission.of_script(Script(tmp_path / "train.py", image="own"))
+    submission = Submission.of_script(Script(tmp_path / "train.py"))
     assert cluster.submit(submission)["spec"]["runPolicy"] == {"noProgressSeconds": 1800}
     rejected = {"reason": "InvalidSpec", "message": "spec.runPolicy.noProgressSeconds: unknown field"}
     cluster.verdict = lambda spec: rejected if "noProgressSeconds" in spec["runPolicy"] else {"phase": "Suspended"}
