@@ -154,7 +154,8 @@ def test_scaling_reissues_certificates_in_the_same_secret() -> None:
 
 
 @pytest.mark.parametrize(
-    ("optional", "before", "saves"), [(False, {}, True), (True, {"checkpoint": {}}, True), (True, {}, False)]
+    ("optional", "before", "saves"),
+    [(False, {}, True), (True, {"checkpoint": {"step": 5}}, True), (True, {"checkpoint": {}}, False)],
 )
 def test_scaling_promises_a_checkpoint_only_if_there_will_be_one(optional, before, saves):
     scene = Scene(a_spec(checkpoint={"everySteps": 5, "to": "s3://bucket", "optional": optional}), workers=1).running()

@@ -152,13 +152,8 @@ def _scaling(observed: Observed, desired_workers: int, before: Object) -> Curren
     """Describe a change of the worker count, which the CRD allows only with `checkpoint`."""
     change = f"workers.replicas was changed from {observed.spec.workers.replicas} to {desired_workers}"
     workers = f"{desired_workers} workers" if desired_workers > 1 else "1 worker"
-    if resumption.saves_when_stopped(observed, before):
-        return CurrentPhase(
-            "Restarting", "Scaling", f"{change}: the training saves a checkpoint and restarts with {workers}"
-        )
-    return CurrentPhase(
-        "Restarting", "Scaling", f"{change}: the script starts again with {workers}, and Paceline saves nothing first"
-    )
+    saves = "saves a checkpoint and " if resumption.saves_when_stopped(observed, before) else ""
+    return CurrentPhase("Restarting", "Scaling", f"{change}: the training {saves}restarts with {workers}")
 
 
 def started(observed: Observed) -> int:

@@ -28,9 +28,9 @@ def resumes(observed: Observed) -> bool:
 
 
 def saves_when_stopped(observed: Observed, status: Mapping[str, Any]) -> bool:
-    """Return True if stopping the pods saves a checkpoint. An optional one exists only for a script that reports it."""
+    """Return True if stopping the pods saves a checkpoint. If those are optional, only an earlier one shows it."""
     policy = observed.spec.checkpoint
-    return policy is not None and (not policy.optional or "checkpoint" in status)
+    return policy is not None and (not policy.optional or "step" in status.get("checkpoint", {}))
 
 
 def needs_dry_run(observed: Observed) -> bool:
