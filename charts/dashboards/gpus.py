@@ -1,9 +1,9 @@
 """The GPU row of the training dashboard, from the default counters of NVIDIA's DCGM exporter."""
 
 from charts.dashboards.panels import Panel, lines
-from charts.dashboards.queries import CHOSEN, NAMESPACES, Presence, Target, of
+from charts.dashboards.queries import CHOSEN, FIXED, NAMESPACES, Presence, Target, of
 
-RANKS = f"""group by (UUID, worker) ({of("paceline_worker_info", 'UUID!=""')})"""
+REPORTED = of("paceline_worker_info", 'UUID!=""')
 WORKER_PODS = 'pod=~"$training-worker-.+"'
 
 
@@ -13,10 +13,10 @@ def _by_worker(title: str, description: str, unit: str, metric: str, scale: str 
     Older trainers, and workers at the levels below Detailed, report none. Their GPUs are found by the name of the pod.
     Without honorLabels, Prometheus renames that label to `exported_pod`, and `pod` is the exporter's own.
     """
-    ranked = f"max by (UUID) ({metric}) * on (UUID) group_right () {RANKS}"
+    ranked = f"max by (UUID) ({metric}) * on (UUID) group_right () group by (UUID, worker) ({REPORTED})"
     plain = f"{metric}{{{NAMESPACES},{WORKER_PODS}}}"
     renamed = f'label_join({metric}{{exported_{NAMESPACES},exported_{WORKER_PODS}}}, "pod", "", "exported_pod")'
-    others = f"({plain} or {renamed}) unless on (UUID) {RANKS}"
+    others = f"({plain} or {renamed}) unless on (UUID) last_over_time({REPORTED}{FIXED})"
     return lines(
         title,
         description,

@@ -38,6 +38,9 @@ def written() -> Iterator[Series]:
         index = GPUS_PER_POD - 1 - local  # The node's numbers are not the pod's.
         yield series("paceline_worker_info", "observed", worker=str(rank), UUID=f"GPU-{pod}-{index}")
         yield from dcgm.gpu(f"GPU-{pod}-{index}", index, "ml", f"job-{pod}-abcde", rank, honor_labels=bool(pod))
+    labels, values = series("paceline_worker_info", "older", worker="2", UUID="GPU-late")
+    yield labels, values[-3:]  # Its pod had the GPU before the worker reported it.
+    yield from dcgm.gpu("GPU-late", 0, "ml", "older-worker-2", 2)
     for pod in range(2):
         yield series("paceline_worker_info", "older", worker=str(pod))
         yield from dcgm.gpu(f"GPU-older-{pod}", 3, "ml", f"older-worker-{pod}", pod, honor_labels=bool(pod))
@@ -92,4 +95,8 @@ def test_each_gpu_is_named_by_its_rank(replay: Replay) -> None:
 
 def test_gpu_without_a_reported_uuid_is_named_by_its_pod(replay: Replay) -> None:
     fields = replay.opened("training", training="older").panel("GPU temperature").fields
-    assert {f.name: f.texts[-1] for f in fields} == {"older-worker-0, GPU 3": "0 °C", "older-worker-1, GPU 3": "1 °C"}
+    assert {f.name: f.texts[-1] for f in fields} == {
+        "older-worker-0, GPU 3": "0 °C",
+        "older-worker-1, GPU 3": "1 °C",
+        "worker 2": "2 °C",
+    }
