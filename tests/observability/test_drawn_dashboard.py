@@ -35,7 +35,8 @@ began = time.monotonic()
 def passed():
     return time.monotonic() - began
 """
-REPORTED = "paceline.report(loss=loss * (float('nan') if paceline.rank() == 0 and NOT_FINITE <= passed() < NOT_FINITE + 1 else 1))"
+# A worker exports only the latest loss of each report's period.
+REPORTED = "paceline.report(loss=loss * (float('nan') if paceline.rank() == 0 and NOT_FINITE <= passed() < NOT_FINITE + 3 else 1))"
 
 
 def with_times(text: str) -> str:
@@ -86,6 +87,7 @@ def test_stall_shows_as_a_flat_line(page: Page) -> None:
 def test_non_finite_loss_and_restart_are_annotated(page: Page) -> None:
     marks = page.marks()
     assert marks["worker 0: the loss was not finite"] == pytest.approx(NOT_FINITE, abs=SOON)
+    assert page.viewer.panel("Warnings").texts == ["LossNotFinite"]
     assert marks["worker 2 restarted"] == pytest.approx(KILLED, abs=SOON)
 
 
@@ -103,5 +105,7 @@ def test_only_inapplicable_panels_are_empty(page: Page) -> None:
 @browser.NEEDED
 def test_training_dashboard_renders(page: Page, tmp_path: Path) -> None:
     picture = Path(PICTURES or tmp_path, "dashboard-training.png")
-    page.picture(picture)
+    seconds = SLOW_UNTIL - 5  # The stall would dwarf the straggler in every graph.
+    until = page.viewer.until - ENDS + seconds
+    Page(grafana.opened(page.viewer.api, "training", seconds, until, resolution="2s")).picture(picture)
     assert picture.stat().st_size > 50_000

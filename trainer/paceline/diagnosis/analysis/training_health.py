@@ -1,5 +1,6 @@
 """Keep the warnings about a training's health, for /status, the log and the metrics."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -28,6 +29,7 @@ class TrainingHealth:
         self._same_batches = SameBatches(world_size)
         self._weights = Health()
         self._of_batches: list[HealthWarning] = []
+        self._has_non_finite_loss = False  # The control server reports and logs that one, with its step.
         self._metrics = instruments
         self._logged = set[str]()  # Reasons.
 
@@ -36,6 +38,9 @@ class TrainingHealth:
         if facts is not None and facts.repeats_batches:
             self.same_loss.stop()
         for row in rows:
+            if row.loss is not None and not math.isfinite(row.loss) and not self._has_non_finite_loss:
+                self._has_non_finite_loss = True
+                self._export()
             if self.same_loss.add(worker, row.step, row.loss):
                 script_warnings.warn("%s", SAME_LOSS)
                 self._suspect_same_batches(SAME_LOSS)
@@ -56,9 +61,15 @@ class TrainingHealth:
         if warnings == self.warnings:
             return
         self.warnings = warnings
-        self._metrics.clear(metrics.HEALTH_WARNING)
+        self._export()
         for warning in warnings:
-            self._metrics.set(metrics.HEALTH_WARNING, 1, warning.reason)
             if warning.reason not in self._logged:
                 self._logged.add(warning.reason)
                 script_warnings.warn("%s", warning.message)
+
+    def _export(self) -> None:
+        self._metrics.clear(metrics.HEALTH_WARNING)
+        for warning in self.warnings:
+            self._metrics.set(metrics.HEALTH_WARNING, 1, warning.reason)
+        if self._has_non_finite_loss:
+            self._metrics.set(metrics.HEALTH_WARNING, 1, HealthReason.LOSS_NOT_FINITE)
