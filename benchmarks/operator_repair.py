@@ -77,7 +77,9 @@ class Cluster:
     async def all_train(self) -> None:
         """Until the status of each training says so."""
         async with asyncio.timeout(LIMIT_SECONDS):
-            while any(t["status"]["reason"] != "Training" for t in await self.admin.items(TRAININGS.format(NAMESPACE))):
+            while any(
+                t["status"].get("reason") != "Training" for t in await self.admin.items(TRAININGS.format(NAMESPACE))
+            ):
                 await asyncio.sleep(SETTLE_SECONDS)
 
     async def scrape(self) -> None:

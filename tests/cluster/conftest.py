@@ -199,7 +199,9 @@ class Trainings:
         return API.get(f"/apis/paceline.dev/v1alpha1/namespaces/{self.namespace}/distributedtrainings/{name}")
 
     def status(self, name: str) -> dict[str, Any]:
-        return self.get(name).get("status", {})
+        """Return the training's status, which is empty until the operator has written one."""
+        status = self.get(name).get("status", {})
+        return status if "phase" in status else {}
 
     def pods(self, name: str, what: str = "") -> list[dict[str, Any]]:
         selector = f"paceline.dev/training={name}" + (f",paceline.dev/role={what}" if what else "")

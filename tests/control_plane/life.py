@@ -162,8 +162,9 @@ class Life:
         return Outcome(without_times(json.loads(status)), owned, dict(names))
 
     async def status(self) -> Object:
-        """The training's."""
-        return dict((await self.admin.call("GET", self.path)).get("status", {}))
+        """Return the training's status, which is empty until the operator has written one."""
+        status = dict((await self.admin.call("GET", self.path))["status"])
+        return status if "phase" in status else {}
 
     def pods(self) -> list[Object]:
         """Those there are."""

@@ -266,12 +266,13 @@ def serve(
 
 def serve_if_free(
     address: str, metrics: Instruments, pages: Mapping[str, Page], actions: Mapping[str, Action] | None = None
-) -> None:
-    """Serve a worker's pages, or warn if another program has the port. A training does not need them."""
+) -> Server | None:
+    """Serve a worker's pages, or warn and return None if another program has the port. A training needs no pages."""
     try:
-        serve(address, metrics, pages, actions=actions)
+        return serve(address, metrics, pages, actions=actions)
     except OSError as error:
         print(f"paceline: no metrics are served at {address}: {error.strerror}; {MOVE_PORT}", file=sys.stderr)
+        return None
 
 
 def _made(page: Page) -> Callable[[], tuple[Mapping[str, str], bytes]]:

@@ -150,7 +150,7 @@ class Training:
         self._progress = ProgressWatch(launch, self.clock, telemetry.sampler.loaders)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
         actions = {f"/{profiling.PAGE}": self._profiler.answer}
-        serve_if_free(metrics_address(launch.metrics), telemetry.metrics, pages, actions)
+        self._web = serve_if_free(metrics_address(launch.metrics), telemetry.metrics, pages, actions)
         self._excepthook = sys.excepthook
         sys.excepthook = self._crashed
         self._exits = Exits()
