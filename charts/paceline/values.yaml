@@ -32,7 +32,8 @@ crds:
   enabled: true
   # Keep the CRD, and so all trainings, on uninstall, and the roles with which their owners can delete them.
   keep: true
-  # Reject changes to a training's pod templates, which the CRD alone cannot validate.
+  # Reject reserved names in a training's pod templates and changes to the templates, which the CRD alone cannot do.
+  # Also keep a pod that has succeeded until the operator has recorded that.
   admissionPolicy: true
 
 rbac:

@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline_core.lifecycle import injection
 from paceline_core.lifecycle.launch import Role
-from paceline_operator.decisions import bad_nodes, observe, resumption, slow_starts
+from paceline_operator.decisions import bad_nodes, completion, observe, resumption, slow_starts
 from paceline_operator.decisions.decision import Decision, Observed, clear
 from paceline_operator.decisions.observe import Pod
 from paceline_operator.kubernetes_api import owned_objects
@@ -62,11 +62,15 @@ class Applier:
         if decision.remove:
             await self._cluster.delete_training(key, subject.uid)
             return False
+        _, unreleased = await for_each(completion.to_release(observed, decision), lambda p: self._release(key, p))
+        if unreleased is not None and not isinstance(unreleased, CallFailed):
+            raise unreleased
         kill = (*decision.kill, *clear(observed, [item["pod"] for item in earlier if item["pod"] is not None]).kill)
         overdue = {p.uid for p in kill}
         gone, problem = await for_each((*decision.delete, *kill), lambda p: self._delete(key, p, p.uid in overdue))
         _, unsent = await for_each(_orders(subject, observed, decision), lambda order: self._order(key, *order))
-        problem = problem or unsent
+        unchanged = unsent or unreleased
+        problem = problem or unchanged
         if decision.create and not earlier:
             secret = self.certificates.last_seen(subject)
             trusted = any(p.phase == "Running" for p in observed.current)
@@ -77,7 +81,7 @@ class Applier:
         elif observed.pods and observed.state.result is None:
             await self.owned_objects.update(subject)
         if isinstance(problem, CallFailed):  # Raised only now, so that the other pods are still replaced.
-            raise ObjectRefused.retryable(problem, "change a pod" if problem is unsent else "delete a pod")
+            raise ObjectRefused.retryable(problem, "change a pod" if problem is unchanged else "delete a pod")
         if problem is not None:
             raise problem
         if any(gone):
@@ -158,6 +162,16 @@ class Applier:
                 raise
             log.warning("%s/%s cannot restart in place, and is recreated: %s", key.namespace, pod.name, error)
             await self._delete(key, pod, at_once=False)
+
+    async def _release(self, key: Key, pod: Pod) -> None:
+        """Remove the label that prevents the deletion of a pod that has succeeded."""
+        metadata = {"labels": {labels.UNRECORDED: None}}
+        try:
+            self._cache.record_pod(key, await self._cluster.patch_pod(key.namespace, pod.name, pod.version, metadata))
+        except CallFailed as error:
+            if error.is_server_side or not error.code:
+                raise
+            log.warning("%s/%s keeps its label %s: %s", key.namespace, pod.name, labels.UNRECORDED, error)
 
     async def _delete(self, key: Key, pod: Pod, at_once: bool) -> bool:
         """Delete a pod. Return True if it was removed immediately."""

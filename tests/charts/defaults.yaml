@@ -220,6 +220,12 @@ rules:
   verbs:
   - update
 - apiGroups:
+  - kueue.x-k8s.io
+  resources:
+  - workloads/finalizers
+  verbs:
+  - update
+- apiGroups:
   - ''
   resources:
   - pods
@@ -372,6 +378,71 @@ subjects:
   name: paceline
   namespace: paceline-system
 ---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-reserved-names
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    resourceRules:
+    - apiGroups:
+      - paceline.dev
+      apiVersions:
+      - v1alpha1
+      operations:
+      - CREATE
+      resources:
+      - distributedtrainings
+  validations:
+  - expression: object.spec.?workers.?template.?spec.?containers.orValue([]).all(c,
+      c.?env.orValue([]).all(e, !e.name.startsWith('PACELINE_')))
+    message: 'spec.workers.template.spec.containers[].env: the operator sets the variables
+      that begin with PACELINE_; remove yours'
+  - expression: object.spec.?workers.?template.?spec.?volumes.orValue([]).all(v, !(v.name
+      in ['paceline-tls', 'paceline-shm'] || v.name == 'paceline-results' && has(object.spec.results)))
+    message: 'spec.workers.template.spec.volumes: the names paceline-tls, paceline-shm
+      and paceline-results are reserved by Paceline; choose another'
+  - expression: object.spec.?parameterServer.?template.?spec.?containers.orValue([]).all(c,
+      c.?env.orValue([]).all(e, !e.name.startsWith('PACELINE_')))
+    message: 'spec.parameterServer.template.spec.containers[].env: the operator sets
+      the variables that begin with PACELINE_; remove yours'
+  - expression: object.spec.?parameterServer.?template.?spec.?volumes.orValue([]).all(v,
+      !(v.name in ['paceline-tls', 'paceline-shm'] || v.name == 'paceline-results'
+      && has(object.spec.results)))
+    message: 'spec.parameterServer.template.spec.volumes: the names paceline-tls,
+      paceline-shm and paceline-results are reserved by Paceline; choose another'
+  - expression: object.spec.?allReduce.?template.?spec.?containers.orValue([]).all(c,
+      c.?env.orValue([]).all(e, !e.name.startsWith('PACELINE_')))
+    message: 'spec.allReduce.template.spec.containers[].env: the operator sets the
+      variables that begin with PACELINE_; remove yours'
+  - expression: object.spec.?allReduce.?template.?spec.?volumes.orValue([]).all(v,
+      !(v.name in ['paceline-tls', 'paceline-shm'] || v.name == 'paceline-results'
+      && has(object.spec.results)))
+    message: 'spec.allReduce.template.spec.volumes: the names paceline-tls, paceline-shm
+      and paceline-results are reserved by Paceline; choose another'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-reserved-names
+spec:
+  policyName: paceline-reserved-names
+  validationActions:
+  - Deny
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -392,6 +463,112 @@ spec:
   selector:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/name: paceline-operator
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-pod-deletion
+spec:
+  failurePolicy: Ignore
+  matchConditions:
+  - expression: oldObject.status.phase == 'Succeeded' && !has(oldObject.metadata.deletionTimestamp)
+    name: succeeded
+  - expression: has(oldObject.metadata.ownerReferences)
+    name: has-a-training
+  - expression: '!(request.userInfo.username in [''system:serviceaccount:kube-system:generic-garbage-collector'',
+      ''system:kube-controller-manager''])'
+    name: not-the-garbage-collector
+  matchConstraints:
+    objectSelector:
+      matchLabels:
+        paceline.dev/unrecorded: 'true'
+    resourceRules:
+    - apiGroups:
+      - ''
+      apiVersions:
+      - v1
+      operations:
+      - DELETE
+      resources:
+      - pods
+  validations:
+  - expression: has(namespaceObject.metadata.deletionTimestamp)
+    message: 'this pod has succeeded, but Paceline''s operator has not recorded that
+      yet: try again once the operator runs, or remove the pod''s label paceline.dev/unrecorded,
+      after which the training may run again'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-pod-deletion
+spec:
+  policyName: paceline-pod-deletion
+  validationActions:
+  - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-pod-eviction
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    resourceRules:
+    - apiGroups:
+      - ''
+      apiVersions:
+      - v1
+      operations:
+      - CREATE
+      resources:
+      - pods/eviction
+  paramKind:
+    apiVersion: v1
+    kind: Pod
+  validations:
+  - expression: params.metadata.name != request.name || params.status.phase != 'Succeeded'
+      || !has(params.metadata.ownerReferences)
+    message: 'this pod has succeeded, but Paceline''s operator has not recorded that
+      yet: try again once the operator runs, or remove the pod''s label paceline.dev/unrecorded,
+      after which the training may run again'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: paceline
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: paceline-operator
+    app.kubernetes.io/version: 0.4.0
+    helm.sh/chart: paceline-0.4.0
+  name: paceline-pod-eviction
+spec:
+  paramRef:
+    parameterNotFoundAction: Allow
+    selector:
+      matchLabels:
+        paceline.dev/unrecorded: 'true'
+  policyName: paceline-pod-eviction
+  validationActions:
+  - Deny
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -32,6 +32,8 @@ def changed(path: str, value: Any) -> dict[str, Any]:
 
 CONTAINERS = "spec.workers.template.spec.containers"
 WRONG = [
+    (f"{CONTAINERS}.0.env", [{"name": "PACELINE_ROLE", "value": "boss"}], "containers[].env: the operator sets"),
+    ("spec.workers.template.spec.volumes", [{"name": "paceline-tls", "emptyDir": {}}], "spec.volumes: the names"),
     ("spec.topology", "Ring", 'supported values: "ParameterServer", "AllReduce"'),
     ("spec.topology", None, "spec.topology: Required value"),
     ("spec.topology", "AllReduce", "`parameterServer` is set but topology is AllReduce: remove it"),

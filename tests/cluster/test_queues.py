@@ -8,6 +8,7 @@ import json
 import pytest
 
 from tests.cluster.conftest import (
+    IMAGE,
     OWN_ONLY,
     checkpoint_volume,
     container_of,
@@ -81,6 +82,31 @@ def test_preempted_training_resumes_to_the_same_weights(trainings, tmp_path):
         assert sha(trainings) == undisturbed(manifest, tmp_path)
         assert wait_for(lambda: holds(trainings, "Finished"), "its quota to be freed") == "Succeeded"
         assert [workload["metadata"]["name"] for workload in workloads(trainings)] == [status["workload"]]
+
+
+def test_wrong_image_is_corrected_in_a_queue(trainings):
+    share([trainings], {"pods": "3"})
+    manifest = queued(training("typo", ["python", "-c", linear(5)], backoffLimit=0))
+    container_of(manifest).update(image="localhost/missing:1", imagePullPolicy="Never")
+    trainings.apply(manifest)
+    trainings.until("typo", reason="ErrImageNeverPull")
+    container_of(manifest)["image"] = IMAGE
+    trainings.apply(manifest)
+    assert trainings.wait("typo")["phase"] == "Succeeded"
+
+
+def test_next_training_waits_for_the_pods_of_a_deleted_one(trainings):
+    share([trainings], {"pods": "3"})
+    trainings.apply(queued(training("first", ["sleep", "300"], strategy="AllReduce")))
+    wait_for(lambda: len(trainings.pods("first")) == 3, "the first training's pods")
+    trainings.kubectl("patch", "pod", "first-worker-0", "-p", '{"metadata": {"finalizers": ["example.com/slow"]}}')
+    trainings.kubectl("delete", "dt/first")
+    wait_for(lambda: len(trainings.pods("first")) == 1, "its other pods to go")
+
+    trainings.apply(queued(training("next", ["python", "-c", linear(5)], strategy="AllReduce")))
+    wait_for(lambda: "insufficient unused quota" in trainings.status("next").get("message", ""), "Kueue's answer")
+    trainings.kubectl("patch", "pod", "first-worker-0", "-p", '{"metadata": {"finalizers": null}}')
+    assert trainings.wait("next")["phase"] == "Succeeded"
 
 
 def test_two_trainings_needing_all_gpus_run_in_turn(trainings):

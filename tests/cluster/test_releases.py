@@ -133,3 +133,25 @@ def test_training_survives_upgrade_from_the_released_chart(released_chart: None)
         wait_for_a_new_checkpoint(trainings)
         assert pod_uids(trainings) == before
         replace_a_worker_and_finish(trainings, trainer)
+
+
+@pytest.mark.exclusive
+@pytest.mark.sweep
+def test_training_survives_a_rollback_to_the_released_chart(released_chart: None) -> None:
+    trainer = f"{DEFAULT_PREFIX}/trainer:{version_of(NEWEST)}"
+    helm("upgrade", "paceline", str(CHART), "--reset-then-reuse-values")
+    upgraded = [f"{DEFAULT_PREFIX}/operator:{paceline.__version__}"]
+    wait_for(lambda: operator_images() == upgraded, "the new operator to replace the released one")
+    with temporary_namespace("rollback") as trainings, checkpoint_volume(trainings):
+        trainings.apply(released_training(trainer))
+        wait_for_a_new_checkpoint(trainings)
+        before = pod_uids(trainings)
+
+        helm("rollback", "paceline")
+
+        released = [f"{DEFAULT_PREFIX}/operator:{version_of(NEWEST)}"]
+        wait_for(lambda: operator_images() == released, "the released operator to return")
+        wait_for_a_new_checkpoint(trainings)
+        assert pod_uids(trainings) == before
+        replace_a_worker_and_finish(trainings, trainer)
+        trainings.kubectl("delete", "pod", f"{NAME}-worker-0")  # Nothing of the newer release holds it.

@@ -209,12 +209,12 @@ def test_training_managed_by_another_controller_is_ignored(trainings: Trainings)
 
 
 def test_errors_found_after_admission_appear_in_the_status(trainings: Trainings) -> None:
-    manifest = training("reserved", SLEEP)
-    container_of(manifest)["env"] = [{"name": "PACELINE_ROLE", "value": "boss"}]
+    manifest = training("quantity", SLEEP)
+    container_of(manifest)["resources"] = {"limits": {"memory": "4GB"}}
     trainings.apply(manifest)
-    status = trainings.wait("reserved")
+    status = trainings.wait("quantity")
     assert status["reason"] == "InvalidSpec"
-    documented(trainings, "reserved")
+    documented(trainings, "quantity")
     manifest = training("bad-pod", SLEEP)
     manifest["spec"]["workers"]["template"]["spec"]["priorityClassName"] = "no-such-class"
     trainings.apply(manifest)

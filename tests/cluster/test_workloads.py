@@ -84,6 +84,27 @@ def test_admitted_and_then_preempted_training_resumes_to_the_same_weights(traini
         assert wait_for(lambda: holds(trainings, "Finished"), "its Workload to finish") == "Succeeded"
 
 
+def test_corrected_training_is_admitted_again_and_keeps_its_quota_until_its_pods_are_gone(trainings):
+    apply(kueue_object("ResourceFlavor", FLAVOR, spec={"nodeLabels": NODE, "tolerations": [TOLERATION]}))
+    manifest = queued(training("typo", ["sleep", "300"], strategy="AllReduce"))
+    placement = manifest["spec"]["workers"]["template"]["spec"]
+    for scheduler in ("mistyped", "absent"):  # No pod ever starts, which keeps this test cheap.
+        placement["schedulerName"] = scheduler
+        before = [workload["metadata"]["uid"] for workload in workloads(trainings)]
+        trainings.apply(manifest)
+        wait_for(lambda old=before: any(w["metadata"]["uid"] not in old for w in workloads(trainings)), "a Workload")
+        assert trainings.pods("typo") == []
+        admit(trainings)
+        wait_for(lambda: len(trainings.pods("typo", "worker")) == 2, "its pods")
+
+    trainings.kubectl("patch", "pod", "typo-worker-0", "-p", '{"metadata": {"finalizers": ["example.com/slow"]}}')
+    trainings.kubectl("delete", "dt/typo")
+    wait_for(lambda: len(trainings.pods("typo")) == 1, "the other pods to go")
+    assert holds(trainings, "QuotaReserved")
+    trainings.kubectl("patch", "pod", "typo-worker-0", "-p", '{"metadata": {"finalizers": null}}')
+    wait_for(lambda: not workloads(trainings) and not trainings.pods("typo"), "the Workload to go with the last pod")
+
+
 def test_workload_has_the_pods_priority_and_is_deleted_on_suspend(trainings):
     apply({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "low"}, "value": -5})
     manifest = queued(training("waits", ["sleep", "300"]))

@@ -22,5 +22,8 @@ def test_no_rbac_right_is_missing_or_unused(cluster: None) -> None:
     if ("", "events", "list") not in used and "CI" not in os.environ:
         pytest.skip("only after all other tests of the cluster, which use every right")
     assert used - rights == set()
-    # Only an admission plugin checks this one, so no request shows it.
-    assert rights - used == {("paceline.dev", "distributedtrainings/finalizers", "update")}
+    # Only an admission plugin checks these, so no request shows them.
+    assert rights - used == {
+        ("paceline.dev", "distributedtrainings/finalizers", "update"),
+        ("kueue.x-k8s.io", "workloads/finalizers", "update"),
+    }

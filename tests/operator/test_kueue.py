@@ -7,6 +7,7 @@ import pytest
 from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.persisted_state import text
+from paceline_operator.objects import owner_references
 from paceline_operator.scheduling.kueue import admission, request
 from paceline_operator.scheduling.kueue.admission import Request, Step
 from paceline_operator.scheduling.kueue.workload import Workload
@@ -22,7 +23,7 @@ PREEMPTED = ADMITTED | {"Evicted": "Preempted"}
 def a_workload(conditions=None, **status):
     """Return a Workload. `conditions` has the reason of each condition that is true."""
     item = request.workload(a_subject(), {"labels": LABELS}, priority=0)
-    item["metadata"]["generation"] = 1
+    item["metadata"] |= {"generation": 1, "uid": "of-the-workload"}
     status["conditions"] = [
         {"type": name, "status": "True", "reason": reason, "message": "why", "lastTransitionTime": text(NOW)}
         for name, reason in (conditions or {}).items()
@@ -147,6 +148,13 @@ def test_pods_get_their_flavors_and_admission_check_updates():
     assert (pod["spec"]["nodeSelector"], pod["spec"]["tolerations"]) == ({"zone": "1", "gpu": "a"}, [toleration])
     assert pod["metadata"]["annotations"]["provisioned"] == "1"
     assert "other" not in pod["metadata"]["labels"]
+    assert [owner["kind"] for owner in pod["metadata"]["ownerReferences"]] == ["DistributedTraining", "Workload"]
+
+
+def test_pod_that_only_a_workload_still_owns_belongs_to_an_earlier_training():
+    training, workload = {"kind": "DistributedTraining", "uid": "new"}, {"kind": "Workload", "uid": "other"}
+    own, left = ({"metadata": {"ownerReferences": owners}} for owners in ([training, workload], [workload]))
+    assert owner_references.earlier([own, left], "new") == [left]
 
 
 def test_workload_omits_environment_variables():

@@ -25,8 +25,9 @@ metadata:
 rules:
   - {apiGroups: [paceline.dev], resources: [distributedtrainings], verbs: [get, list, watch, delete]}
   - {apiGroups: [paceline.dev], resources: [distributedtrainings/status], verbs: [update]}
-  # Some clusters, such as OpenShift, require this one for an owner reference that blocks the owner's deletion.
+  # Some clusters, such as OpenShift, require these two for an owner reference that blocks the owner's deletion.
   - {apiGroups: [paceline.dev], resources: [distributedtrainings/finalizers], verbs: [update]}
+  - {apiGroups: [kueue.x-k8s.io], resources: [workloads/finalizers], verbs: [update]}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [services], verbs: [create, get, list, watch, update]}
   - {apiGroups: [""], resources: [secrets], verbs: [create, get, update]}

@@ -79,6 +79,18 @@ def seconds_since_last_worker(observed: Observed) -> float:
     return observed.now - (observed.state.ended_time or observed.now)
 
 
+def to_release(observed: Observed, decision: Decision) -> list[Pod]:
+    """Return the protected pods whose success the status has recorded, or that the decision deletes."""
+    state = observed.state
+    deleted = {pod.uid for pod in decision.delete}
+    succeeded = [p for p in observed.pods if p.is_protected and p.phase == "Succeeded" and not p.waits]
+    return [
+        pod
+        for pod in succeeded
+        if state.result is not None or pod.uid in deleted or (pod.is_worker and pod.ordinal in state.ended)
+    ]
+
+
 def clean_up(observed: Observed) -> Decision:
     """Delete the pods, or the training itself, as the run policy requires."""
     policy = observed.spec.run_policy

@@ -76,6 +76,7 @@ class Pod:
     ip: str | None = None
     terminating: float | None = None  # End of the grace period.
     finalizers: tuple[str, ...] = ()  # Set only when nothing else blocks the deletion.
+    is_protected: bool = False  # It has the label that prevents its deletion once it has succeeded.
     disruption: Trouble | None = None  # Why the cluster evicted or stopped the pod.
     taken: float | None = None  # When the deletion or disruption began.
     trouble: Trouble | None = None
@@ -214,6 +215,7 @@ def pod(item: Object) -> Pod:
         ip=status.get("podIP"),
         terminating=_end_of_grace(item),
         finalizers=tuple(map(str, metadata.get("finalizers", ()))) if metadata.get(GRACE) == 0 else (),
+        is_protected=labels.UNRECORDED in metadata["labels"],
         disruption=disruption,
         taken=_taken(metadata, conditions.get("DisruptionTarget"), status),
         trouble=_trouble(scheduled, status),

@@ -43,7 +43,7 @@ METADATA = _only(
     "deletionTimestamp",
     "deletionGracePeriodSeconds",
     "finalizers",
-    labels=_only(labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT),
+    labels=_only(labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT, labels.UNRECORDED),
     annotations=_only(labels.INCARNATION, labels.FAILURES, labels.AVOIDED_NODES, labels.ORDER, labels.INJECTION),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]
 )

@@ -13,6 +13,7 @@ GROUP = "paceline.dev"
 VERSION = "v1alpha1"
 PLURAL = "distributedtrainings"
 KIND = "DistributedTraining"
+WORKLOAD_KIND = "Workload"  # Kueue's. It is the second owner of the pods of a queued training.
 MANAGER = f"{GROUP}/operator"  # Field manager, event source and default of runPolicy.managedBy.
 TRAINING, ROLE, ORDINAL, ATTEMPT = (f"{GROUP}/{name}" for name in ("training", "role", "ordinal", "attempt"))
 # Pod annotations. Per-replica state is kept on the pods, so that the status does not grow with their number.
@@ -22,6 +23,8 @@ AVOIDED_NODES = f"{GROUP}/avoided-nodes"  # The nodes that the pod was asked to 
 ORDER = f"{GROUP}/order"  # The latest order to the entrypoint of a pod that can restart in place.
 INJECTION = f"{GROUP}/injection"  # A hash of the settings with which the pod got its copy of Paceline.
 SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count when its certificates were issued.
+# A pod label. The chart's admission policy keeps a pod that has succeeded until the operator removes this label.
+UNRECORDED = f"{GROUP}/unrecorded"
 SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
 MANAGED_BY = "app.kubernetes.io/managed-by"
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.

@@ -9,8 +9,12 @@ Object = Mapping[str, Any]
 
 
 def earlier(items: Iterable[Object], owner: str) -> list[Object]:
-    """Return the items that belong to an earlier training with the same name."""
-    return [i for i in items if any(r["kind"] == labels.KIND and r["uid"] != owner for r in _owners(i))]
+    """Return the items that belong to an earlier training with the same name.
+
+    The garbage collector may have removed the reference to that training, if its Workload also owns the item.
+    """
+    kinds = (labels.KIND, labels.WORKLOAD_KIND)
+    return [i for i in items if not is_owned(i, owner) and any(r["kind"] in kinds for r in _owners(i))]
 
 
 def is_owned(item: Object, owner: str) -> bool:

@@ -155,7 +155,7 @@ class PodBuilder:
         if self._takes_orders:
             own[labels.ORDER] = Order(action=Action.START, attempt=self._attempt).to_text()
         scraped, annotations = _scraping(subject.spec, role)
-        names = labels.of_pod(subject.name, role, ordinal, self._attempt)
+        names = labels.of_pod(subject.name, role, ordinal, self._attempt) | {labels.UNRECORDED: "true"}
         return {
             "apiVersion": "v1",
             "kind": "Pod",

@@ -16,6 +16,7 @@ class Placement:
     node_selector: Mapping[str, str] = field(default_factory=dict)
     tolerations: Sequence[Mapping[str, Any]] = ()
     scheduling_gates: Sequence[str] = ()
+    owners: Sequence[Mapping[str, Any]] = ()  # Owner references, in addition to the training's.
     defaults: Mapping[str, Any] = field(default_factory=dict)  # Fields of the pod's spec. The template's value wins.
 
     def added_to(self, pod: Object) -> Object:
@@ -29,6 +30,8 @@ class Placement:
         ):
             if entries:
                 part[name] = {**part.get(name, {}), **entries}
+        if self.owners:
+            metadata["ownerReferences"] = [*metadata["ownerReferences"], *self.owners]
         gates = [{"name": gate} for gate in self.scheduling_gates]
         for name, items in (("tolerations", self.tolerations), ("schedulingGates", gates)):
             for item in items:

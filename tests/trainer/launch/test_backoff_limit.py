@@ -69,6 +69,44 @@ def test_bug_is_not_retried_up_to_the_limit(run: Run, last_line: str, restarts: 
     assert why in outcome.result["error"]["explanation"]["message"]
 
 
+CRASHES_BUT_PROGRESSES = """
+import random, time, torch, paceline
+model = torch.nn.Linear(4, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+crash_after = random.randint(20, 30)
+for done, batch in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.ones(240, 4), 2))):
+    assert done < crash_after, "a random crash"
+    optimizer.zero_grad()
+    model(batch).sum().backward()
+    optimizer.step()
+    time.sleep(0.05)
+"""
+DATA_IS_AWAY = """
+import pathlib, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+first = pathlib.Path("MARK")
+if not first.exists():
+    first.touch()
+if time.time() < first.stat().st_mtime + 30:
+    open("/data/that/is/away")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.sweep  # tests/operator/test_repeated_failures.py has both as decisions.
+@pytest.mark.parametrize(
+    ("script", "seconds", "more"),
+    [(CRASHES_BUT_PROGRESSES, 1, {"checkpoint": {"everySteps": 2}}), (DATA_IS_AWAY, 60, {})],
+    ids=["progresses", "data is away"],
+)
+def test_fault_is_retried_until_the_training_succeeds(run: Run, tmp_path, script, seconds, more) -> None:
+    policy = {"backoffLimit": 100, "noProgressSeconds": seconds}
+    script = script.replace("MARK", str(tmp_path / "mark"))
+    outcome = run(script, strategy="AllReduce", workers=1, runPolicy=policy, **more)
+    assert outcome.code == 0, outcome.output
+    assert len(outcome.result["restarts"]) >= 3
+
+
 def test_fallback_to_full_restart_is_uncounted_only_once(history: RunHistory) -> None:
     assert history.should_restart_all(LOST_A_PEER)
     assert "not counted as a restart" in history.prepare_restart(LOST_A_PEER, None)

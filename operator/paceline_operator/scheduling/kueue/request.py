@@ -73,6 +73,7 @@ def workload(subject: Subject, metadata: Mapping[str, Any], priority: int) -> Ob
         "metadata": {
             **subject.metadata,
             "name": name(subject),
+            "finalizers": ["foregroundDeletion"],
             "labels": {**subject.metadata["labels"], f"{GROUP}/job-uid": subject.uid},
             "annotations": {**provisioning, DIGEST: digest(subject, training_labels)},
         },

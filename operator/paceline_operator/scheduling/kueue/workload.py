@@ -7,7 +7,8 @@ from typing import Any
 from paceline_core.lifecycle.launch import Role
 from paceline_operator.decisions.observe import Trouble, seconds
 from paceline_operator.decisions.persisted_state import text
-from paceline_operator.scheduling.kueue.request import DIGEST, GROUP
+from paceline_operator.objects.labels import WORKLOAD_KIND
+from paceline_operator.scheduling.kueue.request import API_VERSION, DIGEST, GROUP
 from paceline_operator.scheduling.placement import Object, Placement
 
 ADMITTED = "Admitted"
@@ -80,8 +81,11 @@ class Workload:
             annotations[f"{GROUP}/podset-unconstrained-topology"] = "true"
         checks = self._status.get("admissionChecks", ())
         updates = [update for check in checks for update in check.get("podSetUpdates", ()) if update["name"] == role]
+        metadata = self.item["metadata"]
+        owner = {"apiVersion": API_VERSION, "kind": WORKLOAD_KIND, "name": metadata["name"], "uid": metadata["uid"]}
         return [
             Placement(labels={f"{GROUP}/podset": str(role)}, annotations=annotations, scheduling_gates=gates),
+            Placement(owners=[{**owner, "blockOwnerDeletion": True}]),
             *(Placement(node_selector=f.get("nodeLabels", {}), tolerations=f.get("tolerations", ())) for f in flavors),
             *(
                 Placement(

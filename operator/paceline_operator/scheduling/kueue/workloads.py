@@ -2,6 +2,10 @@
 
 The operator owns the Workload, because Kueue's pod groups would deadlock: Kueue keeps a failed pod until its
 replacement exists, and the replacement needs that pod's name.
+
+The quota must stay reserved until the pods of a deleted training are gone. So the pods name the Workload as a second
+owner, and the Workload has the finalizer `foregroundDeletion`, with which the garbage collector deletes it after its
+dependents. Kubernetes removes that finalizer itself, so a deletion does not need the operator.
 """
 
 import asyncio
