@@ -13,6 +13,7 @@ import yaml
 
 from paceline.cli.commands import _parser
 from tests.support.runs import environment, eventually
+from tests.support.script_edits import edited
 from tests.support.seeds import is_sweep
 
 ROOT = Path(__file__).parents[1]
@@ -41,6 +42,13 @@ def test_documented_commands_and_make_targets_exist(page: Path) -> None:
             assert {word for word in words[1:] if "=" not in word} <= TARGETS, words
 
 
+def test_tutorial_cluster_commands_exist() -> None:
+    typed = re.findall(r"^\$ paceline (.*)", TUTORIAL, re.MULTILINE)
+    assert typed
+    for line in typed:
+        _parser().parse_args(shlex.split(line))
+
+
 def test_every_page_with_commands_has_a_test() -> None:
     """The tests are below, in tests/cluster/test_documented_commands.py and in tests/test_packaging.py."""
     here = {"README", "tutorial", "stragglers", "monitoring"}
@@ -59,9 +67,8 @@ def test_every_page_with_commands_has_a_test() -> None:
 
 
 def snippet(kind: str) -> str:
-    """Return the first code block of this kind in the tutorial's section "Your own script"."""
-    own = TUTORIAL[TUTORIAL.index("## Your own script") :]
-    (text,) = re.findall(rf"```{kind}\n(.*?)```", own, re.DOTALL)[:1]
+    """Return the first code block of this kind in the tutorial."""
+    (text,) = re.findall(rf"```{kind}\n(.*?)```", TUTORIAL, re.DOTALL)[:1]
     return str(text)
 
 
@@ -72,9 +79,13 @@ def python(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
-# Only the sweep runs these. In CI, tests/test_packaging.py runs the first, and the tutorial repeats the second with
-# --run-dir.
-PROVED_OTHERWISE = {("run", "train.py", "--workers", "4"), ("run", "mine.yaml")}
+# Only the sweep runs these. In CI, tests/test_packaging.py runs the first, and the tutorial's run that kills a worker
+# repeats the options of the other two.
+PROVED_OTHERWISE = {
+    ("run", "train.py", "--workers", "4"),
+    ("run", "train.py", "--workers", "3"),
+    ("run", "train.py", "--workers", "3", "--slow", "worker-2=30ms"),
+}
 
 
 @pytest.mark.slow
@@ -88,7 +99,7 @@ def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
         document["spec"]["workers"]["replicas"] = 3  # The commands slow down worker-2.
         example.write_text(yaml.safe_dump(document))
     (tmp_path / "train.py").write_text(snippet("python"))
-    (tmp_path / "mine.yaml").write_text(snippet("yaml") + "  checkpoint: {everySteps: 50}\n")
+    (tmp_path / "mine.yaml").write_text(edited(snippet("yaml"), {'"5000"': '"1"'}))
     assert float(re.findall(r"epoch 9: ([\d.]+)%", python(tmp_path, "train.py"))[0]) > 90
     (tmp_path / "newest.pt").unlink()
     typed = [
@@ -104,7 +115,11 @@ def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
             shutil.copytree(tmp_path / "runs/first", tmp_path / "runs/second")
         if not {"observe", "manifests/examples/fine-tuning.yaml"} & set(arguments):
             python(tmp_path, "-m", "paceline.cli", *arguments)
+    if is_sweep():
+        python(tmp_path, "-m", "paceline.cli", "run", "mine.yaml")
     assert (tmp_path / "newest.pt").exists()
+    saved, resumed = (tmp_path / "runs" / name / "weights.safetensors" for name in ("saved", "resumed"))
+    assert saved.read_bytes() == resumed.read_bytes()
     (tmp_path / "load.py").write_text(re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)[-1])
     assert float(python(tmp_path, "load.py").partition("%")[0]) > 90
 

@@ -13,7 +13,6 @@ README_COMMANDS = {
     "kubectl apply -f manifests/examples/digits.yaml": "cluster/test_training.py::test_synchronous_pods_match_a_local_runs_weights",
     "paceline submit train.py --workers 4 --follow": "cluster/test_submit.py::test_submit_follow_and_replace_a_project_folder",
     "make run": "test_first_hour.py::test_make_run_trains_the_digits_example",
-    ".venv/bin/paceline run manifests/examples/digits.yaml --slow worker-2=30ms": "test_first_hour.py::test_tutorial_and_documented_commands_run_in_order",
     "make test": "test_promises.py::test_ci_runs_every_suite",
 }
 # The trainings that `make test` runs beside the fast tests: one for each topology and each main promise.
