@@ -30,3 +30,12 @@ def test_documentation_links_have_existing_targets(page: Path) -> None:
 @pytest.mark.parametrize("file", sorted((ROOT / "manifests/examples").glob("*.yaml")), ids=lambda p: p.name)
 def test_example_manifests_are_valid(file: Path) -> None:
     manifest.read(file)
+
+
+@pytest.mark.parametrize("recipe", ["manifest field", "metric with a panel", "cause of failure"])
+def test_contributing_recipes_name_existing_files(recipe: str) -> None:
+    text = (ROOT / "CONTRIBUTING.md").read_text().partition(f"## A new {recipe}\n")[2].partition("\n## ")[0]
+    names = re.findall(r"`([\w/]+\.py)`", text)
+    sources = [str(path) for folder in ("trainer", "charts", "tests") for path in (ROOT / folder).rglob("*.py")]
+    assert names
+    assert [name for name in names if not any(source.endswith(f"/{name}") for source in sources)] == []
