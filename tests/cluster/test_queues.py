@@ -97,13 +97,13 @@ def test_wrong_image_is_corrected_in_a_queue(trainings):
 
 def test_next_training_waits_for_the_pods_of_a_deleted_one(trainings):
     share([trainings], {"pods": "3"})
-    trainings.apply(queued(training("first", ["sleep", "300"], strategy="AllReduce")))
+    trainings.apply(queued(training("first", ["sleep", "300"], workers=2, strategy="AllReduce")))
     wait_for(lambda: len(trainings.pods("first")) == 3, "the first training's pods")
     trainings.kubectl("patch", "pod", "first-worker-0", "-p", '{"metadata": {"finalizers": ["example.com/slow"]}}')
     trainings.kubectl("delete", "dt/first")
     wait_for(lambda: len(trainings.pods("first")) == 1, "its other pods to go")
 
-    trainings.apply(queued(training("next", ["python", "-c", linear(5)], strategy="AllReduce")))
+    trainings.apply(queued(training("next", ["python", "-c", linear(5)], workers=2, strategy="AllReduce")))
     wait_for(lambda: "insufficient unused quota" in trainings.status("next").get("message", ""), "Kueue's answer")
     trainings.kubectl("patch", "pod", "first-worker-0", "-p", '{"metadata": {"finalizers": null}}')
     assert trainings.wait("next")["phase"] == "Succeeded"

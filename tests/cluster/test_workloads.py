@@ -86,7 +86,7 @@ def test_admitted_and_then_preempted_training_resumes_to_the_same_weights(traini
 
 def test_corrected_training_is_admitted_again_and_keeps_its_quota_until_its_pods_are_gone(trainings):
     apply(kueue_object("ResourceFlavor", FLAVOR, spec={"nodeLabels": NODE, "tolerations": [TOLERATION]}))
-    manifest = queued(training("typo", ["sleep", "300"], strategy="AllReduce"))
+    manifest = queued(training("typo", ["sleep", "300"], workers=2, strategy="AllReduce"))
     placement = manifest["spec"]["workers"]["template"]["spec"]
     for scheduler in ("mistyped", "absent"):  # No pod ever starts, which keeps this test cheap.
         placement["schedulerName"] = scheduler
