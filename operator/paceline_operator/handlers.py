@@ -170,7 +170,8 @@ async def _run(stop: asyncio.Event, **options: Any) -> None:
     """Run kopf until it stops, and make sure that it does stop.
 
     kopf cancels each task once and then waits. If its pause waiter is cancelled first, a watch that still awaits its
-    response mistakes the cancellation for the end of a pause and runs forever (kopf 1.45, clients/api.py).
+    response mistakes the cancellation for the end of a pause and runs forever. See
+    https://github.com/nolar/kopf/blob/main/kopf/_cogs/clients/api.py, as of kopf 1.45.
     """
     others = asyncio.all_tasks()
     roots = set(await kopf.spawn_tasks(**options))

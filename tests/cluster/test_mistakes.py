@@ -31,7 +31,7 @@ def test_bug_ends_the_training(trainings: Trainings, last_line: str, reason: str
     assert words in status["message"]
 
 
-def test_moved_port_and_a_config_maps_variable_hold(trainings: Trainings) -> None:
+def test_custom_metrics_port_and_variable_from_a_config_map_are_used(trainings: Trainings) -> None:
     trainings.kubectl("create", "configmap", "settings", "--from-literal=OMP_NUM_THREADS=3")
     script = f"import os\nassert os.environ['OMP_NUM_THREADS'] == '3'\n{linear(100, pause=0.1)}"
     manifest = training("own", ["python", "-c", script], backoffLimit=0)

@@ -309,7 +309,7 @@ while True:
 """
 
 
-def test_leak_is_announced_and_explains_the_kill(watched: Watched, trainings: Trainings) -> None:
+def test_memory_leak_gets_a_warning_and_explains_the_oom_kill(watched: Watched, trainings: Trainings) -> None:
     watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
     manifest = training("leaks", ["python", "-c", LEAKS], strategy="AllReduce", backoffLimit=0)
     container_of(manifest)["resources"] = {"limits": {"memory": "1Gi"}}

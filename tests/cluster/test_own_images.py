@@ -105,7 +105,7 @@ def test_command_in_an_image_without_paceline_is_measured(trainings: Trainings, 
 
 
 @pytest.mark.sweep
-def test_old_packages_stay_the_measured_scripts(trainings: Trainings, stock, tmp_path: Path) -> None:
+def test_measured_script_keeps_the_images_old_packages(trainings: Trainings, stock, tmp_path: Path) -> None:
     old = ["pydantic==1.10.26", "safetensors==0.4.1", "--no-deps", "--target", str(tmp_path / "old")]
     subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--isolated", *old], check=True, env={})
     image = derived(tmp_path, "old-packages", "COPY old /usr/lib/python3/dist-packages")
@@ -179,7 +179,7 @@ def test_unsupported_image_fails_without_a_restart(trainings: Trainings, stock, 
 
 
 @pytest.mark.sweep
-def test_released_trainer_is_named_too_old_for_a_new_field(trainings: Trainings) -> None:
+def test_status_says_that_a_released_trainer_is_too_old_for_a_new_field(trainings: Trainings) -> None:
     images("release", "610d7481", "localhost/paceline-610d7481", "trainer")
     manifest = under_command("old", DDP, "--steps 5")
     container_of(manifest)["image"] = "localhost/paceline-610d7481/trainer:0.3.0"

@@ -95,6 +95,6 @@ def test_earlier_stall_explains_the_failures_of_its_victims():
         (ProcessEnd(1, "OutOfMemoryError", lacked="device"), MemoryStatus(is_device_level=True), "out_of_memory", True),
     ],
 )
-def test_only_a_peak_gets_the_advice_to_ask_for_more_memory(end, memory, cause, asks_for_more):
+def test_out_of_memory_advises_more_memory_only_after_a_peak(end, memory, cause, asks_for_more):
     found = explain([Process(0, end=end, memory=memory)])
     assert (found.cause, "more memory" in found.message) == (cause, asks_for_more)

@@ -22,7 +22,7 @@ COMMANDS = {
 
 @pytest.mark.parametrize("name", COMMANDS)
 @pytest.mark.sweep_except("in-process")
-def test_command_equals_its_control(tmp_path, control, name):
+def test_command_launcher_gives_the_same_weights_as_plain_torch(tmp_path, control, name):
     pods, words = COMMANDS[name]
     job = start(tmp_path, [*RUN, f"--workers={pods}", "--", *words])
     assert_same_weights(job, control("loop"))

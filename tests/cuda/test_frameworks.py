@@ -20,7 +20,7 @@ def test_two_workers_on_four_gpus(tmp_path, control, framework):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("words", [*(f"{each} fp16 clip" for each in FRAMEWORKS), "trainer fsdp bf16 clip"])
-def test_ring_with_a_kill(tmp_path, control, words):
+def test_ring_recovers_from_a_killed_worker(tmp_path, control, words):
     job = train(tmp_path, f"frameworks {words} kill")
     assert_same_weights(job, control(f"frameworks {words}"))
     assert len(job.result["restarts"]) == 1

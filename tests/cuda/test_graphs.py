@@ -21,7 +21,7 @@ def test_graph_trains_like_eager_ddp(tmp_path, control, way, strategy):
 
 
 @pytest.mark.sweep
-def test_replay_in_a_ring_leaves_the_mean_for_clipping(tmp_path, control):
+def test_graph_replay_leaves_averaged_gradients_for_clipping(tmp_path, control):
     assert_same_weights(train(tmp_path, "graphs late clip"), control("graphs clip"), 1e-6)
 
 
@@ -50,7 +50,7 @@ def test_captured_step_is_refused(tmp_path, way, strategy):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("way", ["late", "early", "no_sync"])
-def test_graph_in_the_ring_of_a_local_steps_pod(tmp_path, control, way):
+def test_cuda_graph_in_a_local_steps_pod_with_several_workers(tmp_path, control, way):
     servers = {"strategy": "LocalSteps", "localSteps": {"steps": 4, "outer": {"learningRate": 1.0, "momentum": 0.0}}}
     job = train(tmp_path, f"graphs {way}", "LocalSteps", workers=1, processes=2, parameterServer=servers)
     assert_same_weights(job, control("graphs"), 1e-5)

@@ -125,7 +125,7 @@ torch.empty(1 << 40, device="cuda")
 """
 
 
-def test_growth_on_the_device_is_known_when_it_runs_out(tmp_path):
+def test_gpu_memory_growth_explains_the_out_of_memory_error(tmp_path):
     job = start(tmp_path, [*OBSERVE, sys.executable, "-c", LEAK], gpus=1)
     assert "OutOfMemoryError" in job.output
     growth = job.result["workers"][0]["memory"]["growth"]

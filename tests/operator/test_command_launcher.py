@@ -102,7 +102,7 @@ def test_failed_command_is_quoted_and_its_victim_is_not():
     assert scene.state.message.startswith("the command of pod worker-1 ended with exit code 1: worker-3 failed with")
 
 
-def test_status_counts_the_ranks_and_a_pod_is_not_done_with_its_ranks():
+def test_status_counts_ranks_and_a_pod_runs_on_after_its_ranks_end():
     scene = Scene(command_spec()).running()
     progress = report(0, 0, 0, 1, 2)
     status = status_of(scene, progress)
@@ -156,7 +156,7 @@ def test_start_timeout_warns_if_nobody_has_joined(raw, missing, reason):
         (1, "Traceback:\nValueError: Invalid CUDA 'device=0,1' requested.", launcher_hints.HIDDEN_GPUS),
     ],
 )
-def test_failure_under_pacelines_launcher_names_the_other_one(code, log, hint):
+def test_failure_under_the_default_launcher_suggests_the_command_launcher(code, log, hint):
     raw = command_spec(container={"resources": {"limits": {"nvidia.com/gpu": 2}}}, runPolicy={"backoffLimit": 0})
     del raw["workers"]["launcher"]
     scene = Scene(raw).running()

@@ -20,7 +20,7 @@ def unhealthy(status: dict) -> list[tuple[str, str]]:
     return [(each["reason"], each["message"]) for each in status["conditions"] if each["type"] == "Unhealthy"]
 
 
-def test_condition_follows_the_reports_and_outlives_them() -> None:
+def test_unhealthy_condition_follows_the_reports_and_stays_after_they_end() -> None:
     scene = Scene().running()
     healthy = status_of(scene, progress_of())
     warned = status_of(scene, progress_of(health=(HealthWarning("OfALaterRelease", "?"), DRIFT)), healthy)
@@ -30,7 +30,7 @@ def test_condition_follows_the_reports_and_outlives_them() -> None:
     assert unhealthy(status_of(scene, progress_of(), warned)) == []
 
 
-def test_older_trainers_report_counts_too() -> None:
+def test_older_trainers_report_sets_the_unhealthy_condition() -> None:
     progress = progress_of(loss_not_finite=LossNotFinite(worker=1, step=7, value="nan"), weights_not_finite="fc.bias")
     message = "worker-1: loss is nan at step 7; the weights are not finite: fc.bias"
     assert unhealthy(status_of(Scene().running(), progress)) == [("LossNotFinite", message)]

@@ -139,7 +139,7 @@ def test_upgraded_operator_leaves_running_pods_alone(scene: Scene) -> None:
     assert decided(scene, replace(RUNTIME, image="newer"))[0] == Decision(before)
 
 
-def test_always_is_recorded_before_any_pod_exists_even_while_suspended() -> None:
+def test_inject_always_is_recorded_before_any_pod_exists_even_while_suspended() -> None:
     scene = Scene(a_spec(injectPaceline="Always", runPolicy={"suspend": True}), suspended=True)
     _, written = decided(scene)
     assert (written["phase"], Injection.from_status(written["injection"])) == ("Suspended", RUNTIME)

@@ -31,7 +31,9 @@ def growing(part: str) -> MemoryStatus:
         (RAISED, {2: growing("process"), 3: growing("device")}, "out of memory: the device's memory grew"),
     ],
 )
-def test_pod_is_explained_by_its_own_workers(end: dict[str, Any], memory: dict[int, MemoryStatus], text: str) -> None:
+def test_oom_kill_is_explained_by_the_memory_of_that_pods_workers(
+    end: dict[str, Any], memory: dict[int, MemoryStatus], text: str
+) -> None:
     raw = a_spec()
     raw["workers"]["processesPerReplica"] = 2
     observed = replace(Scene(raw, joined=True).running().fail("worker-1", **end).observed, memory=memory)

@@ -68,7 +68,7 @@ def test_earlier_step_after_a_resume_is_no_progress() -> None:
     assert scene.state.reason == "NoProgress"
 
 
-def test_fault_of_a_node_gets_an_attempt_elsewhere() -> None:
+def test_node_fault_is_retried_on_another_node() -> None:
     scene = a_scene(noProgressSeconds=1)
     for _ in range(2):
         fail_and_restart(scene.change("worker-0", node="bad").change("worker-1", node="good"), BUG)
@@ -76,7 +76,7 @@ def test_fault_of_a_node_gets_an_attempt_elsewhere() -> None:
     assert [node.name for node in scene.state.nodes if node.is_avoided] == ["bad"]
 
 
-def test_outage_of_half_the_time_is_followed_by_an_attempt() -> None:
+def test_outage_of_half_of_no_progress_seconds_does_not_end_the_training() -> None:
     scene = a_scene(noProgressSeconds=LIMIT)
     back = scene.now + LIMIT / 2
     while scene.now < back:

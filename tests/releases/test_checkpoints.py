@@ -37,7 +37,7 @@ RESUMED = [pytest.param(*row, marks=[pytest.mark.sweep] * is_in_sweep(*row)) for
 
 
 @pytest.mark.parametrize(("name", "expected"), FIRST_IN_7B1C5131.items())
-def test_fixture_has_the_format_that_it_stands_for(name: str, expected: int) -> None:
+def test_fixture_has_its_declared_checkpoint_format(name: str, expected: int) -> None:
     (manifest,) = FIXTURES.glob(f"7b1c5131/resumable/{name}/checkpoints/*/checkpoint.json")
     assert json.loads(manifest.read_text())["format"] == expected
 

@@ -72,6 +72,6 @@ def _launcher_hint(observed: Observed, pod: Pod, end: ContainerExit) -> str | No
 
 
 def _fastest_growing(observed: Observed, pod: Pod, on_device: bool) -> MemoryStatus | None:
-    """Choose among a pod's processes, which share its limit."""
+    """Return the memory status of the pod's fastest-growing process. All of its processes share one limit."""
     known = (observed.memory[rank] for rank in observed.ranks_of(pod) if rank in observed.memory)
     return max(known, key=lambda each: sum(growth.bytes_a_second for growth in each.growing(on_device)), default=None)

@@ -9,7 +9,7 @@ TYPE = "Unhealthy"
 
 
 def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tuple[bool, str, str] | None:
-    """Return the condition, or None. Without a report it stays, so that it outlives the training's pods."""
+    """Return the condition, or None. Without a new report, the old condition is kept, so that it outlives the pods."""
     if progress is None:
         known = next((each for each in before.get("conditions", ()) if each["type"] == TYPE), None)
         return None if known is None else (True, known["reason"], known["message"])

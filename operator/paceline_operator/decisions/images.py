@@ -111,7 +111,7 @@ def _check_pod(observed: Observed, pod: Pod) -> Decision | None:
 
 
 def _start_problem(pod: Pod) -> tuple[str, str]:
-    """Return the init container that has failed, or "" for the main one, and the message. Both are empty if none has.
+    """Return the container that cannot start and its message, or two empty strings. The main container's name is "".
 
     containerd reports a program that it cannot find as an exit, and CRI-O as a container that is waiting.
     """

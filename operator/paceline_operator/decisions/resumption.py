@@ -28,7 +28,10 @@ def resumes(observed: Observed) -> bool:
 
 
 def saves_when_stopped(observed: Observed, status: Mapping[str, Any]) -> bool:
-    """Return True if stopping the pods saves a checkpoint. If those are optional, only an earlier one shows it."""
+    """Return True if stopping the pods saves a checkpoint.
+
+    If checkpoints are optional, that is certain only once the training has saved one.
+    """
     policy = observed.spec.checkpoint
     return policy is not None and (not policy.optional or "step" in status.get("checkpoint", {}))
 

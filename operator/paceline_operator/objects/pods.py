@@ -349,7 +349,7 @@ def _container(
 
 
 def _from_sources(names: Collection[str]) -> list[Object]:
-    """Return the variables that keep what `envFrom` has set, before the operator's defaults replace it."""
+    """Return variables that preserve the values from `envFrom`, which the operator's defaults would hide."""
     return [{"name": name, "value": value} for name, value in default_variables.references(names).items()]
 
 
@@ -362,7 +362,7 @@ def _ports(launch: Launch, spec: TrainingSpec) -> dict[str, int]:
 
 
 def _with_ports(own: Sequence[Object], added: Mapping[str, int]) -> list[Object]:
-    """Return a container's own ports and the added ones. A name that is taken gets a suffix, which scrapes accept."""
+    """Return a container's own ports and the added ones. If a name is taken, the port's number is appended to it."""
     taken = {port.get("name"): port.get("containerPort") for port in own}
     ports = list(own)
     for name, number in added.items():

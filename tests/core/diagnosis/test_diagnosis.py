@@ -370,7 +370,7 @@ def test_loader_processes_are_advised_only_where_they_can_help(free, unit, gain)
 
 
 @pytest.mark.parametrize("every", [2, 4, 5, 20])
-def test_periodic_rollouts_are_work(every):
+def test_periodic_rollouts_get_no_advice(every):
     def parts(step, worker, rng):
         rollout = every * (step % every == 0)
         return {"between": rollout, "lines": {line(1): 1, line(7, "between"): rollout}}
@@ -378,7 +378,7 @@ def test_periodic_rollouts_are_work(every):
     assert train(parts)[0].overall_findings() == []
 
 
-def test_steady_growth_is_told_as_growth_with_its_phase():
+def test_steadily_growing_step_time_is_reported_with_its_phase():
     analysis, seconds = train(lambda step, *_: {"compute": 1 + step / 100, "backward": step / 100}, steps=400)
     (finding,) = analysis.overall_findings()
     assert finding.evidence.startswith("compute grows steadily")
@@ -386,13 +386,13 @@ def test_steady_growth_is_told_as_growth_with_its_phase():
     assert finding.cost == pytest.approx(1 - train()[1] / seconds, abs=0.05)
 
 
-def test_most_of_a_pipeline_stage_may_only_wait_for_the_rest():
+def test_mostly_slow_pipeline_stage_is_not_blamed_because_it_may_be_waiting():
     facts = [WorkerFacts(stage=worker // 4) for worker in range(8)]
     analysis, _ = train(on({0, 5, 6, 7}, compute=2), workers=8, facts=facts)
     assert found(analysis.overall_findings()) == {"compute": [0], "unknown": []}
 
 
-def test_no_machine_is_blamed_where_waits_are_unseen():
+def test_no_machine_is_blamed_if_waits_cannot_be_measured():
     facts = [WorkerFacts(blind_spot="some waits are not timed")] * 4
     (finding,) = train(on({0, 1, 3}, compute=2), facts=facts)[0].overall_findings()
     assert (finding.cause, finding.workers) == ("unknown", ())

@@ -41,7 +41,7 @@ def warnings(run: Iterator[tuple[float, Trend]]) -> dict[float, Growth]:
 
 
 @pytest.mark.parametrize("name", LEAKS)
-def test_leak_is_urgent_from_before_half_time_until_the_kill(name: str) -> None:
+def test_leak_warning_starts_before_half_of_the_time_to_the_kill(name: str) -> None:
     assert {number / 400 for number in range(190, 400)} <= warnings(follow(LEAKS[name])).keys()
 
 
@@ -77,7 +77,7 @@ def test_healthy_memory_gets_no_warning(name: str) -> None:
         (lambda x: int(x * 3) / 3, 400, "not known"),
     ],
 )
-def test_only_a_peak_gets_the_advice_to_ask_for_more(shape: Shape, readings: int, text: str) -> None:
+def test_more_memory_is_advised_for_a_peak_but_not_for_a_leak(shape: Shape, readings: int, text: str) -> None:
     *_, (_, trend) = follow(shape, readings)
     status = MemoryStatus(is_level=trend.is_level, growth=(trend.growth,) if trend.growth else ())
     assert text in memory.after_kill(status)

@@ -38,7 +38,7 @@ def start(tmp_path, monkeypatch):
         ("first/manifest.yaml --resume first", "--checkpoint-every 120s"),
     ],
 )
-def test_resume_inherits_what_it_leaves_out(start, line, expected):
+def test_resume_inherits_the_options_that_the_command_line_omits(start, line, expected):
     start(f"train.py --run-dir first {FIRST}")
     a_checkpoint(Path("first/checkpoints"))
     resumed = start(line)

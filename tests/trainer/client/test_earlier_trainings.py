@@ -57,7 +57,7 @@ def user(cluster, tmp_path, tmp_path_factory):  # noqa: F811
 
 
 @pytest.mark.parametrize("options", [{}, SHARED], ids=["copied", "shared"])
-def test_training_stays_reachable_after_a_forgotten_resume(user, options):
+def test_earlier_training_stays_downloadable_after_a_submit_without_resume(user, options):
     user.trains("a1", {"last.pt": "900"}, **options)
     assert user.trains("b2", {"last.pt": "1"}, **options) == {}
     assert any(text.endswith("submit train.py --replace --resume-from a1 -- -v") for text in user.api.said)

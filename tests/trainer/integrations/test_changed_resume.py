@@ -145,7 +145,7 @@ def test_accelerate_resumes_on_more_workers(train, step):
 
 
 @pytest.mark.sweep
-def test_manual_changes_the_learning_rate_of_trainer(train):
+def test_documented_recipe_changes_trainers_learning_rate_on_resume(train):
     recipe = re.search(r"class NewRate[^`]+", MANUAL.read_text())[0]
     script = edited(TRAINER, {"trainer.train()": f"{recipe}trainer.add_callback(NewRate())\ntrainer.train()"})
     train(TRAINER, f"{CONSTANT}, learning_rate=0.1", saves=18)

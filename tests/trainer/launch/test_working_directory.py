@@ -163,7 +163,7 @@ def test_file_that_is_rewritten_during_every_upload_is_stored_from_a_copy(pods, 
     assert set(pods.start(0).written()["last.pt"]) == {"b"}
 
 
-def test_file_that_never_rests_is_reported_and_then_holds_back_no_other(pods, monkeypatch):
+def test_constantly_changing_file_is_reported_and_then_delays_no_other_upload(pods, monkeypatch):
     pod = pods.start(0).writes({"last.pt": "PK\x03\x04half", "best.pt": "whole"}).syncs()
     assert pod.reported() == ("", "")
     monkeypatch.setattr(backlog, "BLOCKED_INTERVALS", 0)
@@ -277,7 +277,7 @@ def test_damaged_file_is_not_restored(pods, tmp_path, capsys):
         (["FileExistsError: refusing to overwrite"] * 2, []),
     ],
 )
-def test_script_restarts_without_the_files_that_it_refuses(pods, tmp_path, messages, restored):
+def test_restart_omits_a_restored_path_that_made_the_script_fail(pods, tmp_path, messages, restored):
     old = {"last.pt": "900", "out/log": "old"}
     pod = pods.start(0, workers=1).writes(old).ends(State.FAILED)
     for attempt, message in enumerate(messages, 1):

@@ -53,7 +53,7 @@ def test_command_gets_the_cause_and_the_cure(tmp_path, words, expected):
 
 
 @pytest.mark.slow
-def test_run_warns_if_nobody_joins_and_goes_on(tmp_path):
+def test_run_warns_and_continues_if_no_worker_joins(tmp_path):
     output = output_until(tmp_path, ["sleep", "600"], "no worker has joined", startTimeoutSeconds=1)
     assert "warning: no worker has joined within 1 s (spec.runPolicy.startTimeoutSeconds)" in output, output
     assert '"result": "Interrupted"' in (tmp_path / "run/result.json").read_text()

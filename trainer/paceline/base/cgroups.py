@@ -47,7 +47,10 @@ def _limits(folder: Path, names: tuple[str, ...]) -> list[int]:
 
 
 def sizes(path: Path) -> Counter[str]:
-    """Return the bytes in a kernel's table by name, or none if it cannot be read. A bare number has an empty name."""
+    """Parse a file such as /proc/meminfo into bytes by name. A bare number gets the name "".
+
+    The result is empty if the file cannot be read.
+    """
     with suppress(OSError), path.open("rb", buffering=0) as file:  # Each further system call would wait for the GIL.
         rows = SIZE.findall(file.read(1 << 14).decode(errors="replace"))
         return Counter({name: int(number) * (1024 if unit else 1) for name, number, unit in rows})

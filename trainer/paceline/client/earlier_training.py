@@ -50,7 +50,7 @@ class EarlierTraining:
             raise SpecError([f"{folder.url} has a later training's checkpoint at step {step}; {fix}"])
 
     def notice(self, command: str) -> str:
-        """Return how to continue an unfinished training that this one does not resume, or ""."""
+        """Return a warning if this training starts without the files of an unfinished earlier one, or else ""."""
         found = self._found
         if found is None or self._resumes or self._fresh or not found.files or found.state == State.SUCCEEDED:
             return ""
@@ -62,8 +62,10 @@ class EarlierTraining:
         return f"warning: {without}, which did not succeed; to continue that instead: {resuming}"
 
     def hand_over(self, say: Callable[[str], object]) -> None:
-        """Make the storage ready for the new training."""
+        """Prepare the storage for the new training: its shared folders, and the files that it starts with."""
         if self._is_chosen or self._shared:
-            resumed = self._found.id if self._found and self._is_chosen else LATEST if self._resumes else ""
+            resumed = LATEST if self._resumes else ""
+            if self._found and self._is_chosen:
+                resumed = self._found.id
             with slow_work.announce("copying stored files into the shared folders", say, results.SLOW_SECONDS):
                 self._folder.run("prepare-results", "", resumed, *self._shared)

@@ -160,7 +160,10 @@ class Storage:
         return output.decode(errors="replace").strip()
 
     def _python(self, words: Callable[[str | None], list[str]], source: IO[bytes] | None = None) -> Iterator[bytes]:
-        """Run the command that `words` returns for the pod's Python. Give a temporary pod Paceline if it lacks it."""
+        """Run the command that `words` builds for the pod's Python, and yield its output.
+
+        If a temporary pod turns out to lack Paceline, it gets a copy, and the command is repeated.
+        """
         while True:
             try:
                 yield from self._exec(words(self.temporary.python if self.temporary else self.python), source)

@@ -72,7 +72,7 @@ class LightningProgress(pl.Callback):  # type: ignore[misc]
             self.loop.begin_step()
 
     def on_before_optimizer_step(self, *_: Any) -> None:
-        """Keep a replacement from replaying this step, if the script keeps something that may follow the weights."""
+        """Forbid replaying this step if the script keeps state that may depend on the weights."""
         for name in self._totals.in_use()[:1]:
             unsaved_state.avoid_replay(f"the epoch's totals of logged values and metrics, such as {name}")
         for name in self._with_custom_state:

@@ -18,7 +18,7 @@ def is_custom(owner: object, method: str) -> bool:
 
 
 def warn_of_uncalled(hooks: Sequence[str]) -> None:
-    """Name hooks of the framework's own checkpoints that Paceline's do not call, if the training has those."""
+    """Warn that Paceline's checkpoints do not call these checkpoint hooks of the framework."""
     launch = environment.training().launch
     if hooks and launch.ordinal == 0 and (launch.spec.checkpoint is not None or launch.resume is not None):
         _warn_once(
@@ -34,7 +34,10 @@ def warn_of_early_stop() -> None:
 
 
 def avoid_replay(what: str) -> None:
-    """Restart all workers after a loss, because `what` may follow the weights. Without checkpoints, only warn."""
+    """Make the loss of a worker restart all workers, because a replay could change `what`.
+
+    Without checkpoints, only warn.
+    """
     training = environment.training()
     spec = training.launch.spec
     warn_if_replaying(what)

@@ -1,8 +1,9 @@
-"""Decide which stored files a restart gets, so that it has no half-stored folder. Pure.
+"""Decide which stored files a restart gets, so that it never sees a partly uploaded folder. Pure.
 
-Each pod stores its changes in the order of their writing, but at its own pace. So worker 0 may have stored a `latest`
-that names a checkpoint, and deleted the one before, while another pod's shard never arrived. A pod is then taken back
-to just before its first change in that checkpoint's folder. Its index lists the recent changes for that.
+Each pod uploads its changes in the order in which they were written, but at its own pace. So worker 0 may have uploaded
+a file `latest` that names a new checkpoint, and deleted the previous one, while another pod's shard never arrived. Each
+pod's files are then rolled back to just before its first change in that checkpoint's folder. For this purpose, a pod's
+index lists its recent changes.
 """
 
 import posixpath
@@ -28,15 +29,15 @@ def folders(names: Iterable[str]) -> set[str]:
 
 
 def series(folder: str) -> tuple[str, int]:
-    """Return a numbered folder's series and its number in it, or "" and 0."""
+    """Split a numbered folder's name, such as checkpoint-500, into its series and number. Otherwise return "" and 0."""
     match = NUMBERED.fullmatch(folder)
     return (f"{match[1]}*{match[3]}", int(match[2])) if match else ("", 0)
 
 
 def cuts(indexes: Mapping[str, Index], training_id: str = NEXT) -> dict[str, int]:
-    """Return how many recent changes count, by `key`, for the indexes that this attempt takes back.
+    """Return how many recent changes to keep of each index that this attempt rolls back, by the index's `key`.
 
-    Pods start at different times, and replace their indexes when they do. So the first one's decision holds for all.
+    Pods start at different times, and replace their indexes when they do. So all follow the first pod's decision.
     """
     keys = {key(pod, index) for pod, index in indexes.items()}
     decided = {name: cut for index in indexes.values() for name, cut in index.cuts.items() if name in keys}
@@ -63,7 +64,7 @@ def key(pod: str, index: Index) -> str:
 
 
 def files_at(index: Index, cut: int | None) -> dict[str, ResultFile]:
-    """Return what a pod had written after this many of its recent changes, or after all."""
+    """Return a pod's files as they were after `cut` of its recent changes, or after all of them if `cut` is None."""
     files = {file.name: file for file in index.written}
     for change in reversed(_changes(index)[cut:] if cut is not None else []):
         if change.before is None:
@@ -123,9 +124,10 @@ def _counts(index: Index, cut: int | None) -> Counter[str]:
 
 
 def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
-    """Return, for each series that pods share, how many files each of them has at least in a whole folder.
+    """Return the least number of files that each pod has in a complete folder, for each series that pods share.
 
-    A lost pod may not have announced its last save, so that counts only with as many files as the one before.
+    A lost pod may not have announced its last save. So that save is complete only if it has as many files as the one
+    before.
     """
     counts = defaultdict[str, dict[str, int]](dict)
     for pod, index in indexes.items():
@@ -136,7 +138,8 @@ def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
     for pod, own in counts.items():
         for name in {series(folder)[0] for folder in own if writers[folder] > 1}:
             sizes = [own[folder] for folder in sorted(own, key=series) if series(folder)[0] == name]
-            expected[name][pod] = sizes[-2:][0] if indexes[pod].state is State.RUNNING else 1
+            previous = sizes[-2] if len(sizes) > 1 else sizes[0]
+            expected[name][pod] = previous if indexes[pod].state is State.RUNNING else 1
     return expected
 
 

@@ -55,7 +55,7 @@ class State(StrEnum):
 
     @classmethod
     def worst(cls, states: Iterable["State"]) -> "State":
-        """Return the state of a training whose pods have these."""
+        """Return the state of a training, given those of its pods. The least successful one decides."""
         return min(states, key=[cls.FAILED, cls.RUNNING, cls.STOPPED, cls.SUCCEEDED].index)
 
 
@@ -252,7 +252,7 @@ def contents(location: str, path: str, size: int) -> Iterator[bytes]:
 
 
 def _start_of(folder: Path, path: str, size: int) -> Iterator[bytes]:
-    """Yield the start of a file that a running script may have added to."""
+    """Yield the first `size` bytes of a file, to which a running script may have appended more."""
     with bounded_reading.opened(folder, path) or io.BytesIO() as file:
         while size and (piece := file.read(min(size, storage.PIECE))):
             size -= len(piece)

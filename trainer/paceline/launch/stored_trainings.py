@@ -53,7 +53,7 @@ def find(training: str, uid: str = "") -> Results:
 
 
 def close(training: str) -> None:
-    """Keep later trainings from starting with the newest one's files."""
+    """Mark the newest training as closed, so that later ones do not start with its files."""
     store = _store(training)
     if uid := result_files.latest(store):
         store.write(f"{uid}/{CLOSED}", b"")

@@ -1,6 +1,6 @@
-"""The account: each second of a step once, with its phase, its resource and the function that spends it.
+"""Compute the account, which divides the mean step by phase, resource and function.
 
-The clocks give each phase its seconds. Sampled stacks only divide them.
+The timers determine the length of each phase. Sampled stacks only divide a phase among functions.
 """
 
 import re
@@ -41,7 +41,7 @@ WITH_ONE_FUNCTION = (NAMES[Phase.DATA], KINDS[Activity.EVALUATING])
 
 
 class Resource(StrEnum):
-    """The resource that limits a second."""
+    """The resource that a part of a step uses or waits for."""
 
     HOST = "host"
     DEVICE = "device"
@@ -135,7 +135,7 @@ def _entries(
 
 
 def _path(frames: Frames) -> Frames:
-    """Return the frames that may be named: those above the model, and a user's own call of a basic function."""
+    """Return the frames that a finding may name: the model's callers, and a basic function that the user calls."""
     is_in_model = MODEL in frames
     frames = frames[: frames.index(MODEL)] if is_in_model else frames
     named = [index for index, frame in enumerate(frames) if not _is_basic(frame)]

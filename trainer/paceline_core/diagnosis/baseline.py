@@ -78,5 +78,5 @@ class Baseline:
 
     @property
     def between(self) -> float:
-        """Return the time between steps that is part of the script's routine: that of most steps."""
+        """Return the usual time between steps, which is the median."""
         return statistics.median_low(self._between)

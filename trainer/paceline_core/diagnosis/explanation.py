@@ -52,9 +52,10 @@ def explain(period: Period) -> list[Finding]:
 
 
 def _with_unseen_waits(period: Period) -> set[int]:
-    """Return the workers whose compute time may include a wait.
+    """Return the workers whose compute time may include waits that were not measured.
 
-    Pipelines often bring their own communication. If most of a stage seems slow, it may just wait for the rest.
+    Pipelines often use their own communication. If most workers of a stage seem slow, they may only be waiting for the
+    other stages.
     """
     facts = period.facts
     if any(each.blind_spot for each in facts):
@@ -120,7 +121,15 @@ def _at_fault(losses: Losses, cause: FindingCause, facts: Sequence[WorkerFacts])
 
 
 def _freezing(counts: Sequence[float]) -> int | None:
-    """Return the worker that has most of the freezes, unless that may be chance. They raise its own variance."""
-    own, total, workers = max(counts), sum(counts), len(counts)
-    ways = math.lgamma(total + 1) - math.lgamma(own + 1) - math.lgamma(total - own + 1)
-    return counts.index(own) if own > total / 2 and ways - (own - 1) * math.log(workers) < math.log(CHANCE) else None
+    """Return the worker that has more than half of the freezes, or None if that may be chance.
+
+    Freezes are counted separately, because they raise a worker's variance and so hide it from the usual test.
+    """
+    own = max(counts)
+    total = sum(counts)
+    if own <= total / 2:
+        return None
+    # The chance that any worker gets `own` of the freezes is at most C(total, own) / workers ** (own - 1).
+    log_ways = math.lgamma(total + 1) - math.lgamma(own + 1) - math.lgamma(total - own + 1)
+    log_chance = log_ways - (own - 1) * math.log(len(counts))
+    return counts.index(own) if log_chance < math.log(CHANCE) else None

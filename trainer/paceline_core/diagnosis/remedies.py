@@ -18,7 +18,7 @@ MUCH_LESS = 0.8  # A gain below this share of the cost is stated.
 
 @dataclass(frozen=True)
 class Seen:
-    """A loss with its cost, its named line, and the facts of its worst or a typical worker."""
+    """The evidence for choosing advice: a loss, its cost and line, and the facts of its worst or a typical worker."""
 
     loss: Loss
     cost: float
@@ -62,7 +62,7 @@ class Seen:
 
 
 class Remedy(NamedTuple):
-    """Advice for a cause or a kind of it. The text is a format for the `Seen`, and `gain` is a share of the step."""
+    """Advice for a cause or one kind of it. The text is formatted with a `Seen`. `gain` is a share of the step."""
 
     subject: FindingCause | Kind
     text: str

@@ -95,7 +95,7 @@ class Stack(NamedTuple):
 
 
 class Samples(NamedTuple):
-    """Some steps of one worker, which took `seconds` in all: by the clock's `phases`, and as they were sampled."""
+    """The sampled lines and stacks of some steps of one worker, with their total time and its measured phases."""
 
     steps: int = 0
     seconds: float = 0.0
@@ -116,9 +116,12 @@ class Samples(NamedTuple):
         )
 
     def divided_lines(self) -> Lines:
-        """Divide each part of the mean step among its lines. A device's idle time is as long as it was sampled."""
+        """Divide each part of the mean step among its lines.
+
+        On a device, the lines get only the time for which they were sampled, and are not scaled up to the whole part.
+        """
         if not (self.steps and self.phases):
-            return _scaled(self.lines, self.steps and self.seconds / self.steps)
+            return _scaled(self.lines, self.seconds / self.steps if self.steps else 0.0)
         divided: dict[Line, float] = {}
         for part in Part:
             own = select(self.lines, [part])
@@ -129,9 +132,12 @@ class Samples(NamedTuple):
         return divided
 
     def divided_stacks(self) -> dict[Stack, float]:
-        """Divide each phase of the mean step among its stacks. The host's stacks do not say what a device runs."""
+        """Divide each phase of the mean step among its stacks.
+
+        While a device is busy, the host's stack does not show what it runs, so that time goes to the model or to none.
+        """
         if not (self.steps and self.phases):
-            return _scaled(self.stacks, self.steps and self.seconds / self.steps)
+            return _scaled(self.stacks, self.seconds / self.steps if self.steps else 0.0)
         divided: dict[Stack, float] = {}
         for phase, seconds in self.phases.items():
             own = {stack: weight for stack, weight in self.stacks.items() if stack.phase is phase and weight > 0}
@@ -162,12 +168,12 @@ class WorkerSamples:
         self._subtract()
 
     def leave_out(self, work: Work) -> None:
-        """Count a step of the whole run as a mean one, whether its samples have arrived yet or not."""
+        """Replace an untypical step with a mean one in the totals, even if its samples have not arrived yet."""
         self._left_out = self._left_out.plus(Samples(steps=1, phases=work.phases()), self._limit)
         self._subtract()
 
     def _subtract(self) -> None:
-        """Take out the left-out steps once the sums are large enough to hold them."""
+        """Subtract the steps that are left out, once the totals include them."""
         whole = self.whole
         if not 0 < self._left_out.steps < whole.steps:
             return
@@ -232,7 +238,7 @@ def by_location(lines: Lines) -> list[tuple[Line, float]]:
 
 
 def of_cause(cause: FindingCause, lines: Lines) -> Lines:
-    """Return the lines of the part that a cause is timed in."""
+    """Return the user's lines in the part of the step that this cause belongs to."""
     return select(lines, [SAMPLED_PARTS[cause]], USERS) if cause in SAMPLED_PARTS else {}
 
 
@@ -289,7 +295,7 @@ def _bounded(table: dict[K, float], limit: int, coarse: Callable[[K, Mapping[K, 
 
 
 def _known_caller(stack: Stack, kept: Mapping[Stack, float]) -> Stack:
-    """Return the longest start of a stack that it shares with one of the largest of its phase."""
+    """Shorten a stack to the longest prefix that it shares with one of the largest stacks of its phase."""
     frames = stack.frames
     length = 0
     for other in islice((each for each in kept if each.phase is stack.phase), MIN_ENTRIES):

@@ -35,7 +35,7 @@ def _claim(line: Line) -> Claim | None:
 
 
 class SharedLosses:
-    """The shared losses of a period, for which the what-if analysis has left these `timed` seconds."""
+    """The losses of a period that all workers share. `timed` has the seconds that no single worker has caused."""
 
     def __init__(self, period: Period, timed: Mapping[FindingCause, float]) -> None:
         self._period = period
@@ -69,13 +69,13 @@ class SharedLosses:
         return sum(lines.values()) * self._losses.steps
 
     def _routine(self, claim: Claim) -> float:
-        """Return a claim's seconds, or 0 if every script spends that much."""
+        """Return the seconds that a cause's lines take, or 0 if that is no more than any script needs."""
         seconds = self._seconds(self._claimed.get(claim, {}))
         usual = max(MIN_ROUTINE_SECONDS * self._losses.steps, MIN_ROUTINE_COST * self._losses.seconds)
         return seconds if seconds > usual or claim[1] is Kind.ANOMALY_DETECTION else 0.0
 
     def _of_clocks(self, cause: FindingCause, lines: Lines | None = None) -> Loss:
-        """Return what the clocks show of a cause. After a slowdown, its lines are those that have grown."""
+        """Return a cause's loss as the timers measured it. After a slowdown, name only the lines that have grown."""
         slowdown = self._period.slowdowns.get(cause)
         lines = lines or {}
         grown = samples.beyond(lines, self._period.earlier) if slowdown else {}
@@ -88,17 +88,22 @@ class SharedLosses:
         return replace(loss, seconds=loss.seconds + self._seconds(starts), lines={**loss.lines, **starts})
 
     def _between_steps(self) -> Loss:
-        """Return the script's own work between steps. The clocks show it too if it is periodic, or has grown."""
+        """Return the loss from the script's own work between steps."""
         lines = select(self._mean, [Part.BETWEEN])
         has_grown = FindingCause.BETWEEN_STEPS in self._period.slowdowns
-        own = {line: each for line, each in lines.items() if (_claim(line) or (has_grown and BETWEEN)) == BETWEEN}
+        # A line that no cause claims counts only if the time between steps has grown.
+        accepted = (BETWEEN, None) if has_grown else (BETWEEN,)
+        own = {line: seconds for line, seconds in lines.items() if _claim(line) in accepted}
         loss = self._of_clocks(FindingCause.BETWEEN_STEPS, own)
         timed = loss.seconds + (0.0 if has_grown else self._losses.periodic)
         share = self._seconds(own) / self._seconds(lines) if self._seconds(lines) else float(not self._is_sampled)
         return replace(loss, seconds=max(timed * share, self._routine(BETWEEN)))
 
     def _in_step(self) -> list[Loss]:
-        """Return the mistakes, and a slowdown of all workers: as a mistake's if other code explains it."""
+        """Return the losses within a step: known mistakes, and a slowdown of all workers.
+
+        A slowdown that is mostly in code outside the model is attributed to that code.
+        """
         found = {
             claim: Loss(claim[0], self._routine(claim), lines, kind=claim[1])
             for claim, lines in self._claimed.items()
@@ -118,7 +123,7 @@ class SharedLosses:
         ]
 
     def _with_garbage(self, losses: list[Loss]) -> list[Loss]:
-        """Add the garbage collections: to the loss whose main line sets them off by allocating, or as their own."""
+        """Add garbage collection to the loss whose main line triggers most of it, or else as a loss of its own."""
         pauses = self._of_clocks(
             FindingCause.GARBAGE_COLLECTION, samples.of_cause(FindingCause.GARBAGE_COLLECTION, self._mean)
         )
@@ -144,7 +149,7 @@ class SharedLosses:
         yield Loss(FindingCause.SETTINGS, gradients * (1 - 1 / exchanges), kind=Kind.NEEDLESS_EXCHANGES)
 
     def _jitter(self) -> Loss:
-        """Return the delays that move from worker to worker. If they lack CPUs, that also stretches their work."""
+        """Return the loss from delays that hit different workers in turn, including any caused by too few CPUs."""
         loss = self._of_clocks(FindingCause.UNKNOWN)
         cpu = sorted((each.cpu for each in self._facts), key=lambda each: each.waiting)[(len(self._facts) - 1) // 4]
         if not cpu.is_contended or cpu.processes * cpu.threads <= cpu.available:

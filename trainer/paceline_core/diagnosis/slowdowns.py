@@ -131,7 +131,7 @@ class Slowdowns:
         self._unexplained.update(sample.parts)
 
     def _grows_steadily(self, cause: FindingCause) -> bool:
-        """Return True if a part has grown in each period of the run, and in none by most of the whole."""
+        """Return True if a part of the step has grown in every period of the run, and no single period dominates."""
         seconds = [sample.parts[cause] for sample in self._history]
         bounds = pairwise(len(seconds) * period // PERIODS for period in range(PERIODS + 1))
         rises = [b - a for a, b in pairwise(statistics.median(seconds[start:end]) for start, end in bounds)]

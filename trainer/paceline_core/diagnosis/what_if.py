@@ -191,5 +191,5 @@ class Losses:
         return replace(self, excess=excess, squares=squares, lost=lost, freezes=freezes, shared=self.shared.copy())
 
     def tables(self) -> tuple[dict[FindingCause, list[float]], ...]:
-        """Return the sums that each worker has."""
+        """Return the tables that have one sum for each cause and worker."""
         return self.excess, self.squares, self.lost, self.freezes

@@ -1,4 +1,4 @@
-"""Word a loss as a finding."""
+"""Write the text of a finding about lost time."""
 
 import statistics
 from collections.abc import Mapping, Sequence

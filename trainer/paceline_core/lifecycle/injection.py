@@ -121,7 +121,7 @@ def with_pull_secrets(pod: Mapping[str, Any], names: Sequence[str]) -> Object:
 
 
 def init_resources(main: Mapping[str, Any]) -> Object:
-    """Return the resources for an init container. The main container's add nothing to the pod's, and keep its QoS."""
+    """Return the resources for an init container: those of the main one, which keeps the pod's total and QoS class."""
     resources = main.get("resources") or {}
     kinds = [kind for kind in ("requests", "limits") if resources.get(kind)]
     return {kind: server_pod.only(resources[kind], INIT_RESOURCES) for kind in kinds}

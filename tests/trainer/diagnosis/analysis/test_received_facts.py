@@ -20,7 +20,7 @@ def received(**fields):
     return received_facts(report.facts, report.earlier_facts)
 
 
-def test_facts_travel_under_their_names():
+def test_facts_are_encoded_by_field_name():
     sent = json.loads(json_line(FACTS))
     assert sent["script"] == {"shards_data": True, "loader_processes": 3}
     assert received(facts=sent) == FACTS

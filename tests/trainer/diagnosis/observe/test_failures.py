@@ -47,7 +47,7 @@ def test_outcome_combines_the_ends_of_all_commands(tmp_path, capsys, order, endi
     assert (snapshot["phase"], snapshot["message"].partition(" (")[0]) == (phase, message)
 
 
-def test_failure_is_no_interruption_although_the_scheduler_stops_the_others(tmp_path):
+def test_job_counts_as_failed_although_the_scheduler_stops_the_other_ranks(tmp_path):
     write_ranks(tmp_path, FIRST, [0], 2, ends=False)
     write_ranks(tmp_path, SECOND, [1], 2, ends=False)
     analysis(tmp_path, SECOND).finish(137)
@@ -69,7 +69,7 @@ def test_silent_node_is_named_also_after_its_victims_time_out(tmp_path, capsys):
     assert "is over" not in capsys.readouterr().err
 
 
-def test_passing_errors_of_the_folder_lose_nothing_and_are_no_hang(tmp_path, monkeypatch, capsys):
+def test_transient_folder_errors_lose_no_record_and_are_not_reported_as_a_hang(tmp_path, monkeypatch, capsys):
     def fail(*_):
         raise OSError(errno.ESTALE, "Stale file handle")
 

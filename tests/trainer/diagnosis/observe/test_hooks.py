@@ -240,5 +240,5 @@ assert (len(steps), telemetry.machine.has_untimed_waits) == (15, True)
 
 
 @pytest.mark.slow
-def test_waits_have_their_stacks_or_are_a_blind_spot(tmp_path):
+def test_collective_waits_are_timed_with_their_stacks_or_reported_as_unmeasured(tmp_path):
     subprocess.run(script(tmp_path, WAITS), cwd=tmp_path, check=True)

@@ -54,14 +54,14 @@ def test_long_start_gets_one_note(name: str) -> None:
     assert notes.update(records, now=90) is None
 
 
-def test_start_that_moves_gets_no_note_and_one_that_stalls_gets_the_stacks() -> None:
+def test_progressing_start_gets_no_note_and_a_stalled_one_gets_the_stacks() -> None:
     notes = StartNotes(300, now=0)
     assert notes.update([at(7, 0, 2, seconds=500), at(8, 1, 2, seconds=5), at(1, stage="launcher")], now=600) is None
     assert 'File "/code/train.py", line 7' in notes.update([at(7, 0, 1, seconds=301)], now=900)
 
 
 @pytest.mark.parametrize("depth", [1, 20, 100])
-def test_slow_import_is_placed_at_the_scripts_line(depth: int) -> None:
+def test_slow_import_is_attributed_to_the_scripts_line(depth: int) -> None:
     importing = [("<frozen importlib._bootstrap>", 1178, "_find_and_load")] * 5
     frames = [*importing, ("/lib/site-packages/torch/_dynamo/utils.py", 9, "<module>")] * depth
     stacks = own_stacks.select({1: [*frames, ("/code/train.py", 7, "<module>")]}, 1)

@@ -69,7 +69,7 @@ def test_activation_checkpoint_leaves_gradients_on(telemetry):
     assert telemetry.clock.has_gradients
 
 
-def test_validation_is_evaluation_but_a_teacher_is_not(telemetry):
+def test_validation_counts_as_evaluation_but_a_teacher_model_does_not(telemetry):
     clock = telemetry.clock
     with torch.no_grad():
         assert all(clock.is_evaluating for _ in DataLoader(range(2)))

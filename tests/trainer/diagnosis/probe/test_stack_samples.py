@@ -160,7 +160,7 @@ def test_samples_follow_phases_that_are_marked_afterwards():
     assert [stack.phase for stack in totals.take().stacks] == phases
 
 
-def test_stray_sample_does_not_claim_a_whole_phase():
+def test_single_sample_is_not_scaled_up_to_a_whole_phase():
     stray = Stack(("rare",), Phase.WAIT)
     divided = Samples(1, 100, {}, {stray: 0.25}, {Phase.WAIT: 100}).divided_stacks()
     assert divided == {stray: 1, Stack((), Phase.WAIT): 99}
@@ -205,7 +205,7 @@ def test_model_without_gradients_belongs_to_the_line_that_calls_it():
     assert (reading.activity, reading.location.function) == ("operator", "validate")
 
 
-def test_evaluation_does_not_excuse_a_python_loop_inside_the_model():
+def test_python_loop_in_the_model_is_reported_during_evaluation_too():
     stack = stack_in("sum", validate)
     totals = SampleTotals(100)
     samples = [Sample(1.5, 1.5, 1, stack, "forward", ran_python=n < 3, has_gradients=n > 0) for n in range(10)]

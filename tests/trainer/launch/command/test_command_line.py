@@ -39,7 +39,7 @@ def folder(tmp_path, monkeypatch):
         ("job --", "job", "", ""),
     ],
 )
-def test_words_after_the_dashes(command, line, file, arguments, words):
+def test_words_after_the_dashes_are_script_arguments_or_a_command(command, line, file, arguments, words):
     options = _parser().parse_args([command, *line.split()])
     found = options.file and str(options.file), shlex.join(options.arguments), shlex.join(options.words)
     assert found == (file, arguments, words)

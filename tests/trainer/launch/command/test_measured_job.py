@@ -57,7 +57,7 @@ def test_late_records_of_restarted_ranks_do_not_join_the_next_start(job):
     assert job.statistics.ended == {}
 
 
-def test_pod_that_joins_first_is_not_lost_when_another_one_replaces_its_preparation(job):
+def test_pods_records_are_kept_when_another_pod_starts_its_next_program(job):
     train(job, 0, 1, [0], 1, steps=9)
     end(job, 0, 1, [0], 1)
     train(job, 1, 1, [1], 2, steps=3)
@@ -83,7 +83,7 @@ def test_pods_that_each_have_rank_0_get_a_warning(job):
     assert warning.message.startswith("the pods worker-0 and worker-1 have not joined one process group")
 
 
-def test_failure_in_one_pod_is_told_from_its_victim_in_another(job):
+def test_failure_in_one_pod_is_distinguished_from_its_victim_in_another(job):
     for pod in range(2):
         train(job, pod, 1, [pod], 2, steps=3)
     end(job, 0, 1, [0], 2, ProcessEnd(1, "RuntimeError", is_victim=True))

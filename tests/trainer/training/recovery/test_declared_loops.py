@@ -107,7 +107,7 @@ def test_two_stages_resume_after_any_step(loop):
         assert (resumed.seen, totals) == (whole.seen[saved:], expected), saved
 
 
-def test_counter_of_loops_is_not_restored_before_the_position(caplog):
+def test_loop_counter_is_not_restored_before_the_saved_data_position(caplog):
     def train(script):
         batches = script.shard(shuffled())
         script.state(progress=(progress := {"round": 0}))
@@ -123,7 +123,7 @@ def test_counter_of_loops_is_not_restored_before_the_position(caplog):
     assert "with the weights of a later loop" in caplog.text
 
 
-def test_object_registered_after_the_position_gets_its_state():
+def test_object_registered_after_the_saved_data_position_is_restored():
     def train(script):
         totals = {}
         for _, (x,) in script.loops.steps(script.shard(shuffled()), 5):

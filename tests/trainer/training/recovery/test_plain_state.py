@@ -90,7 +90,7 @@ def test_restore_does_not_overwrite_shared_tensors():
         (lambda _: torch.Generator(), True),
     ],
 )
-def test_only_known_state_can_be_replayed(make, is_replayable):
+def test_replay_is_allowed_only_for_state_that_cannot_depend_on_the_weights(make, is_replayable):
     script = Script(0, {}, b"", ())
     script.state(value=make(script.optimizer))
     assert (script.script_state.replay_obstacle(checks_scale=False) is None) == is_replayable

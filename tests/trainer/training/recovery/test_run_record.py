@@ -44,14 +44,14 @@ def test_summary_states_each_difference(run):
     assert [each for each in STATED if each not in warnings] == []
 
 
-def test_equal_and_unknown_facts_are_no_difference():
+def test_equal_or_unrecorded_settings_are_not_reported_as_differences():
     now = RunRecord(workers=2, objects=["best"], frozen={"base": 1}, samples={0: 8}, budget="3 epochs")
     of_another_mesh = RunRecord(workers=2, objects=["best"], frozen={"base": 2}, frozen_layout="(2, 1)")
     for saved in (now, RunRecord.from_stored(None), of_another_mesh):
         assert list(differences(saved, now)) == []
 
 
-def test_longer_completed_loop_is_a_difference():
+def test_longer_completed_loop_is_reported_as_a_difference():
     saved, now = (RunRecord(workers=1, earlier_budgets={0: f"{count} steps"}, budget="4 steps") for count in (8, 16))
     (difference,) = differences(saved, now)
     assert difference.startswith("a completed loop had 8 steps and has 16 steps")

@@ -28,7 +28,7 @@ def after_backward(callback: Callable[[], None]) -> None:
 
 
 def when_computed(roots: Sequence[Any], callback: Callable[[], None]) -> None:
-    """Call `callback` when the next pass from these tensors has its gradients, unless that pass is compiled."""
+    """Call `callback` at the end of the next backward pass from these tensors, unless that pass is compiled."""
     node = next(filter(None, (getattr(root, "grad_fn", None) for root in roots)), None)
     module, _, flag = COMPILED.partition(":")
     if node is None or (module in sys.modules and getattr(sys.modules[module], flag)):

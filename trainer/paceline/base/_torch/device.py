@@ -161,7 +161,7 @@ def memory_peak_and_room(device: torch.device) -> tuple[int, int]:
 
 
 def allocator_retries(device: torch.device) -> int:
-    """Return how often the allocator has had to free its cache, and then found the memory."""
+    """Return how often an allocation succeeded only after the allocator had freed its cache."""
     statistics = getattr(module(device), "memory_stats", None) if has_streams(device) else None
     counts = statistics(device) if statistics else {}
     return int(counts.get("num_alloc_retries", 0)) - int(counts.get("num_ooms", 0))
@@ -177,7 +177,7 @@ def used_and_visible(device: torch.device) -> tuple[int, int]:
 
 
 def leaves_tf32_unused(device: torch.device) -> bool:
-    """Return True if the device could multiply float32 matrices in TF32, but may not."""
+    """Return True if the device supports TF32 for float32 matrix products, but TF32 is turned off."""
     if device.type != "cuda" or torch.version.hip or module(device).get_device_capability(device) < (8, 0):
         return False
     matmul = torch.backends.cuda.matmul  # Reading the older setting fails once a script has used the newer one.

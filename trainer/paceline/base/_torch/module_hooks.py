@@ -26,7 +26,8 @@ SKIP_FRAME_APIS = [
 class Hooks(OrderedDict[int, Any]):
     """A module's hooks. A deep copy or pickle is a plain OrderedDict without the keys in `own`.
 
-    The length leaves those out too, because torch.cuda.make_graphed_callables refuses a module that has hooks.
+    The length leaves those out too, because torch.cuda.make_graphed_callables refuses a module that has hooks:
+    https://github.com/pytorch/pytorch/blob/main/torch/cuda/graphs.py
     """
 
     def __init__(self, hooks: OrderedDict[int, Hook]) -> None:

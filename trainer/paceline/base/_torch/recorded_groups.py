@@ -1,7 +1,8 @@
 """Show torch's flight recorder the collectives of groups that are not registered with torch.distributed.
 
 torch attaches the recorder in `_new_process_group_helper`, which a group beside the script's own default group never
-passes through. The hook needs a ProcessGroup, so the bare backend is wrapped in one, as torch does it.
+passes through. The hook needs a ProcessGroup, so the bare backend is wrapped in one, as torch does in
+https://github.com/pytorch/pytorch/blob/main/torch/distributed/distributed_c10d.py.
 """
 
 from collections.abc import Sequence

@@ -52,7 +52,10 @@ class Store(ABC):
 
     @abstractmethod
     def commit(self, name: str, data: bytes) -> bool:
-        """Write the record that completes the files beside it. An object store returns False if it has another."""
+        """Write the record that marks the files beside it as complete.
+
+        An object store keeps an existing record with other contents, and returns False.
+        """
 
     @abstractmethod
     def remove(self, paths: Sequence[str]) -> None:
@@ -60,7 +63,7 @@ class Store(ABC):
 
     @abstractmethod
     def clear(self, first: str | None = None) -> None:
-        """Remove the whole location. Even after a crash, no other file is gone unless `first` is."""
+        """Remove the whole location. The file `first` is removed before any other, even if this process crashes."""
 
     @abstractmethod
     def names(self, folder: str) -> list[str]:

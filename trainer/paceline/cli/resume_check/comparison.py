@@ -82,7 +82,10 @@ class Baseline:
         return _described(self._unstable)
 
     def difference(self, values: Sequence[KeptValue], is_whole_run: bool = True) -> Difference | None:
-        """Compare a run's results. Replayed steps report nothing, and only a whole run must write every file."""
+        """Return the first difference between a run's results and the baseline, or None.
+
+        Replayed steps report no values, and only a run from the start has to write every file.
+        """
         found = _newest(values)
         for key, each in sorted((self._values | found).items()):
             expected = self._values.get(key)

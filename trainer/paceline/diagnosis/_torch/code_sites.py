@@ -68,9 +68,10 @@ class StackReader:
         return self._read(self._thread)
 
     def read_own(self) -> tuple[Site, ...]:
-        """Return the caller's stack without Paceline's innermost frames, below the thread's if it is another's.
+        """Return the caller's stack without Paceline's innermost frames.
 
-        For speed, calls with the same innermost CALLER_FRAMES frames all get the stack of the first.
+        If the caller is not the training thread, its frames follow those of the training thread. For speed, all calls
+        whose innermost CALLER_FRAMES frames are equal share one cached stack.
         """
         places: list[int] = []
         frame = sys._getframe().f_back

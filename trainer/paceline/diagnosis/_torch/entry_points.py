@@ -57,9 +57,10 @@ _slots: dict[str, _Slot] = {}
 
 @fail_safe("calls of torch")
 def observe(name: str, begin: Begin | None, nested: bool = False) -> None:
-    """Call `begin` before the named function, and what it returns afterwards. This replaces any earlier observer.
+    """Call `begin` before each call of the named function, and call the result of `begin` after it.
 
-    Calls between the two are observed only if `nested` is True, and calls within a compiled graph never are.
+    This replaces any earlier observer. Calls within an observed call are observed only if `nested` is True, and calls
+    within a compiled graph never are.
     """
     if name not in _slots:
         _slots[name] = _Slot()

@@ -52,7 +52,10 @@ def read() -> Traffic | None:
 
 
 def traffic_of(entries: Iterable[Entry], keys: Mapping[str, str], counts: Mapping[str, int]) -> Traffic:
-    """Summarize the entries. `keys` are by the groups' names, and `counts` serve for groups without entries."""
+    """Summarize the flight recorder's entries.
+
+    `keys` maps each group's name to its key. `counts` has the number of collectives of groups without entries.
+    """
     groups = defaultdict[str, list[Entry]](list)
     for entry in entries:
         if (key := keys.get(entry["process_group"][0])) is not None:

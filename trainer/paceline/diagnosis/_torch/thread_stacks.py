@@ -53,8 +53,12 @@ def of_all_threads() -> dict[int, list[Frame]]:
 
 def positions(thread: int) -> list[Position]:
     """Return the positions of a thread's frames, innermost first."""
-    innermost = map(methodcaller("get", thread), map(call, [sys._current_frames]))
-    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    # This is a lazy form of `frame = sys._current_frames().get(thread); while frame: ...; frame = frame.f_back`.
+    # It must consist of iterators that are written in C; `_list_atomically` explains why.
+    current_frames = map(call, [sys._current_frames])
+    innermost = map(methodcaller("get", thread), current_frames)
+    innermost_and_callers = accumulate(chain(innermost, repeat("f_back")), getattr)
+    frames = takewhile(bool, innermost_and_callers)
     return [each for each in _list_atomically(map(POSITION, frames)) if each[0].co_filename != WRAPPERS]
 
 
@@ -64,7 +68,8 @@ def _list_atomically(values: Iterator[Any]) -> list[Any]:
     A held frame keeps its function's locals after the return, and they are then freed in the wrong thread. torch
     restores thread-local state in the destructors of such locals, for example when it prints a tensor.
     """
-    # Python 3.11 can also deadlock if it collects garbage while it creates frame objects (CPython issue 106883).
+    # Python 3.11 can also deadlock if it collects garbage while it creates frame objects:
+    # https://github.com/python/cpython/issues/106883
     pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
     if pauses_collector:
         gc.disable()

@@ -130,7 +130,7 @@ class Analysis:
         }
 
     def _follow_start(self, now: float, is_ending: bool) -> None:
-        """Read the positions of the processes that have yet to train, and tell of a start that takes long."""
+        """Read where the processes that do not train yet are, and log a note if the start takes long."""
         attempt = self._attempt
         training = {} if attempt is None or attempt.is_over else attempt.observers
         if attempt is not None and len(training) >= attempt.world_size:

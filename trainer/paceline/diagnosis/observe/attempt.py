@@ -78,7 +78,10 @@ class Attempt:
         self._warnings: list[str] = []
 
     def has_ended(self, commands: Mapping[str, CommandEnd]) -> bool:
-        """Return True if no further record is needed. Only a failed rank's command knows whether it was stopped."""
+        """Return True if the outcome needs no further record.
+
+        For a failed rank, that includes the end of its command, which shows whether the launcher stopped it.
+        """
         if self.job is None:
             return True
         finished = {rank for rank, end in self.job.ended.items() if not end.code}

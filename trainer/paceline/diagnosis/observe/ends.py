@@ -64,9 +64,14 @@ def of_command(settings: Settings, exit_code: int, received: int) -> CommandEnd:
 
 
 def merged(own: ProcessEnd | None, seen: ProcessEnd) -> ProcessEnd:
-    """Combine a process's own account of its end with its parent's. It may be stopped while it exits."""
-    if own is None or not (own.error or seen.is_stopped):
-        return own if own is not None and own.code == seen.code else seen  # Only its own has the line of sys.exit().
+    """Combine the end that a process has recorded with the end that its parent has seen.
+
+    The two can differ, because the launcher may stop a process while it is already exiting.
+    """
+    if own is None:
+        return seen
+    if not own.error and not seen.is_stopped:
+        return own if own.code == seen.code else seen  # Only its own record has the line of sys.exit().
     return own if own.error or own.code == 0 else replace(own, is_stopped=True)
 
 

@@ -1,4 +1,4 @@
-"""Follow a job's processes until they train, and tell a start that takes long."""
+"""Follow a job's processes until they train, and report a start that takes long."""
 
 import os
 import re
@@ -60,7 +60,7 @@ class StartFiles:
         return [*(record for rank, record in blocked.items() if rank is not None), *fresh]
 
     def leads(self) -> bool:
-        """Return True unless another observer has a lower rank, and so tells of the start."""
+        """Return True if this observer reports on the start, which the one with the lowest rank does."""
         ranks = [
             (file.record.rank, name)
             for name, file in self._files.items()

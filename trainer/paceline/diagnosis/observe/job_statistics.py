@@ -130,7 +130,7 @@ class JobStatistics:
         }
 
     def reports(self, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> dict[int, IdleReport]:
-        """Return the idle ranks' reports, and one for each rank that fell silent when the others began to wait.
+        """Return the idle ranks' reports, and one for each rank that stopped reporting while the others wait.
 
         A launcher stops its ranks at the first failure, so their silence after that means nothing.
         """
@@ -154,9 +154,9 @@ class JobStatistics:
         return rank in self.idle and bool(self.idle[rank].waiting)
 
     def find_stall(self, now: float, observers: Mapping[int, str], commands: Mapping[str, CommandEnd]) -> None:
-        """Update `stall`. One that has been found stands until all of its ranks have made progress for a while.
+        """Update `stall`. A stall is over only once all of its ranks have made progress for a while.
 
-        When NCCL's watchdog aborts a collective, a rank may run on for some steps before it is ended.
+        When NCCL's watchdog aborts a collective, a rank may continue for some steps before it is ended.
         """
         self._is_silent = now - max(self._heard.values(), default=now) > SILENT_SECONDS
         reports = self.reports(observers, commands)

@@ -59,7 +59,7 @@ def _why_not_started(starting: Sequence[Starting], logged: Collection[int], comm
 def _with_positions(
     processes: Mapping[int, Process], starting: Sequence[Starting], logged: Collection[int]
 ) -> dict[int, Process]:
-    """Add where the ranks without a log have stood last, if they have stood there for a while."""
+    """Add the last position of each rank that has no log yet and has stayed in one line for a while."""
     known = dict(processes)
     for each in starting:
         if each.rank is not None and each.rank not in logged and each.position.seconds >= STILL_SECONDS:
@@ -99,6 +99,9 @@ def _end(own: ProcessEnd | None, noted: ProcessEnd | None, command: CommandEnd, 
 
 
 def _order(process: Process) -> tuple[bool, bool, int, int]:
-    """Order failures without a clock. Another failure rarely causes a signal, and often a bare exit code."""
+    """Return a sort key that puts likely causes first, without comparing clocks.
+
+    A death by a signal comes first, because it rarely follows from another failure. A bare exit code often does.
+    """
     end = process.end or ProcessEnd()
     return (end.code or 0) >= 0, not end.error, process.step or 0, process.rank or 0

@@ -139,7 +139,7 @@ class ObservedRank:
             self._probe.sampler.stop()
 
     def _write_until_exit(self, name: LogName, training_thread: int) -> None:
-        """Write a record in each period. An error of the folder may pass."""
+        """Append a record to the log in each period. After an error, retry, because the folder may recover."""
         seconds = min(IDLE_SECONDS, self._settings.stall_seconds / 2)
         watch = IdleWatch(self._observer.clock, self._probe.sampler.loaders, self._node, seconds)
         place = (self._previous_attempt, name) if name.world_size > 1 else None

@@ -133,7 +133,7 @@ class LogWriter:
         (self._folder / name.segment(0)).touch(private_writing.FILE, exist_ok=False)
 
     def append(self, records: Iterable[Record]) -> None:
-        """Append records. After an error, the next call writes the rest before it takes any of its own."""
+        """Append records. After an error, the next call first writes the records that are left over."""
         self._flush()
         self._unwritten.extend(map(json_line, records))
         self._flush()

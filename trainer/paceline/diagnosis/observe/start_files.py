@@ -22,5 +22,5 @@ class StartRecord:
     idle: IdleReport
 
     def starting(self) -> Starting:
-        """Return the evidence for a sentence."""
+        """Convert this record to the form from which `failures.starts` writes its messages."""
         return Starting(self.stage, self.rank, self.world_size, self.idle.position(), self.idle.node)

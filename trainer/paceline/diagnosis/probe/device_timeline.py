@@ -37,7 +37,7 @@ class DeviceTimeline:
         self._stream = devices.module(device).current_stream(device)
 
     def follow_stream(self) -> None:
-        """Take the calling thread's current stream for the training's."""
+        """Use the calling thread's current stream as the training's stream."""
         self._stream = devices.module(self._device).current_stream(self._device)
 
     def is_capturing(self) -> bool:

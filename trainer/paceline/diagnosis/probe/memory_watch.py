@@ -36,7 +36,10 @@ class MemoryWatch:
 
     @fail_safe("memory")
     def read(self, loaders: Sequence[int], now: float, new_steps: int = 1) -> bool:
-        """Update `status`, and return True if growth has begun, ended or become urgent. `loaders` are process IDs."""
+        """Update `status`, given the process IDs of the loaders.
+
+        Return True if memory growth has begun, ended or become urgent.
+        """
         self._steps += new_steps
         own = cgroups.sizes(self._root / "proc/self/status")
         room = self._limits.room()

@@ -105,10 +105,13 @@ class Step(NamedTuple):
         ]
 
     def backward_passes(self) -> list[float]:
-        """Return the seconds of the wait after each backward pass, for the update that has the most passes."""
+        """Return the seconds waited after each backward pass of an update.
+
+        If the step has several updates, the one with the most passes is used.
+        """
         updates: list[list[float]] = [[]]
         for (before, _, _), (phase, start, end) in pairwise(self.intervals()):
-            if before == "backward" != phase:
+            if before == "backward" and phase != "backward":
                 updates[-1].append(end - start if phase == "wait" else 0.0)
             if phase == "apply":
                 updates.append([])
@@ -190,7 +193,7 @@ class PhaseClock:
         return None if self._timeline is None else self._timeline.is_idle()
 
     def gradient_mode_changed(self, is_enabled: bool) -> None:
-        """Record the calling thread's gradient mode. That within a backward pass is not the script's choice."""
+        """Record whether the training thread has gradients enabled. Ignore autograd's own change in backward()."""
         if threading.get_ident() == self._thread[1] and (is_enabled or not autograd.is_in_backward()):
             self.has_gradients = is_enabled
 

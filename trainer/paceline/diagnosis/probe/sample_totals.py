@@ -48,7 +48,7 @@ class SampleTotals:
         pauses: Sequence[Pause],
         waits: Mapping[tuple[Site, ...], float],
     ) -> None:
-        """Add a step, with the host's times, its true `work`, and the seconds of the stacks that have waited."""
+        """Add a step's samples. `queued` has the host's times, and `waits` the seconds that each stack waited."""
         self._steps += 1
         self._phases = summed(self._phases, work.phases())
         self._is_on_device = queued.device is not None
@@ -125,7 +125,7 @@ def _with_other_streams(sample: Sample) -> Sample:
 
 
 def _settled(sample: Sample, step: Step) -> Sample:
-    """Correct a sample's phase. The end of a backward pass and the parts of an exchange are marked only afterwards."""
+    """Correct a sample's phase, which can be outdated because some phases are marked only after they have begun."""
     marked, _ = step.marks[max(0, bisect_right(step.marks, sample.taken, key=lambda mark: mark[1]) - 1)]
     is_outdated = sample.phase in LINK or (sample.phase, marked) == ("backward", "other")
     return sample._replace(phase=marked) if is_outdated else sample

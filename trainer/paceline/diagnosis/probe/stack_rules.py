@@ -160,7 +160,10 @@ def _label(site: Site) -> str:
 
 
 def _frames(stack: Sequence[Site], model: int | None) -> Frames:
-    """Return the labels of a stack, each once. Those of a caller never depend on what it calls, so towers join."""
+    """Return the labels of a stack's frames without repetitions.
+
+    A caller's label never depends on what it calls, so that stacks with the same callers merge in a flame graph.
+    """
     labels = [
         MODEL if index == model else _label(site)
         for index, site in enumerate(stack)

@@ -1,4 +1,16 @@
-"""Sample the training thread's stack from a thread, at random times."""
+"""Sample the training thread's stack from a thread, at random times.
+
+Random intervals keep the samples from falling in step with the training loop. Each sample also records the phase, and
+whether the device was idle, so that only the host's time that delays the device is counted as a cost.
+
+The sampler needs the GIL, which biases it in two ways. A native call that keeps the GIL delays a sample, so the sample
+is weighted by that delay. And a thread usually gets the GIL where the script releases it, inside operators, so short
+stretches of Python would be missed. The sampler therefore shortens the interpreter's switch interval for a few
+milliseconds before each sample.
+
+The `sampler` thread only appends to a bounded list. The thread that sends the reports takes the samples of each
+finished step and interprets them, so the training thread does none of this work.
+"""
 
 import logging
 import math
@@ -134,7 +146,7 @@ class StackSampler:
 
 
 def _resampled(samples: list[Sample], count: int) -> list[Sample]:
-    """Return the samples at `count` evenly spaced moments, which stand for the same time."""
+    """Reduce the samples to `count` evenly spaced ones, which together cover the same time."""
     ends = list(accumulate(sample.seconds for sample in samples))
     each = ends[-1] / count
     offset = random.Random().random()  # A fixed one would favour the same samples every time.

@@ -49,7 +49,7 @@ class TimedLoaders:
         entry_points.observe(entry_points.ITERATOR_SHUTDOWN, self._shut_down)
 
     def step_ended(self, _: int = 0) -> None:
-        """Start the counts again."""
+        """Reset the counts for the next step."""
         self.samples = 0
         self._draws = 0
         self._stepped_at = self._clock.since

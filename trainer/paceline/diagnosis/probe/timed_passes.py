@@ -118,4 +118,4 @@ def is_trainable(module: torch.nn.Module) -> bool:
 
 
 def _skip_layers(_: Any) -> None:
-    """End a call that is observed only so that those of its layers are not."""
+    """Do nothing at the end of a model's call. Observing that call keeps its layers' calls from being observed."""

@@ -98,9 +98,10 @@ class WeightSamples:
 
     @fail_safe("the weights")
     def step_begins(self, optimizer: Optimizer, is_in_backward: bool) -> None:
-        """Note any optimizer's step, and sample what is due. Within a backward pass, other updates may be half done.
+        """Handle the start of any optimizer's step, and sample the weights if that is due.
 
-        A DDP model is sampled only when it is about to be updated, because a script may change a finished one.
+        Nothing is sampled within a backward pass, where other updates may be half done. A DDP model is sampled only
+        when it is about to be updated, because a script may change a model that it has finished training.
         """
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = set(map(id, trained_parameters(optimizer)))

@@ -1,4 +1,4 @@
-"""The account in words."""
+"""Format the account, the breakdown of a step's time, as text."""
 
 from paceline.diagnosis.reports.formatting import duration
 from paceline_core.diagnosis.account import Account, Entry, Resource
@@ -10,7 +10,7 @@ SHOWN_ENTRIES = 8
 
 
 def lines(account: Account, steps: int, spent: GoodputStatus | None) -> list[str]:
-    """Return the account as the summary begins with it. `steps` is the number of the last step."""
+    """Return the lines of the account with which the summary begins. `steps` is the number of the last step."""
     entries = shown(account)
     width = max((len(phase(entry, account)) for entry in entries), default=0)
     rows = [f"{entry.share:5.0%}  {phase(entry, account):{width}}   {function(entry)}".rstrip() for entry in entries]
@@ -35,7 +35,7 @@ def headline(account: Account, steps: int, spent: GoodputStatus | None) -> str:
 
 
 def shown(account: Account) -> list[Entry]:
-    """Return the entries that are worth a line."""
+    """Return the entries that are large enough to be shown."""
     return [entry for entry in account.entries[:SHOWN_ENTRIES] if entry.share >= SHOWN_SHARE]
 
 

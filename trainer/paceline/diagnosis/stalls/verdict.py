@@ -34,7 +34,7 @@ class Stall:
         return self.explanation.workers if self.explanation.cause == FailureCause.HANG else ()
 
     def differs_from(self, other: "Stall | None") -> bool:
-        """Return True if this is news after the other stall."""
+        """Return True if this stall has another cause or other workers than the `other` one."""
         own = self.explanation
         return other is None or (own.cause, own.workers) != (other.explanation.cause, other.explanation.workers)
 
@@ -64,7 +64,10 @@ class Stall:
 
 
 def find(workers: Sequence[Process], reports: Mapping[int, IdleReport], limit: float, is_at_rest: bool) -> Stall | None:
-    """Return the stall, or None. `limit` is in seconds, and `is_at_rest` is True if no other worker can help."""
+    """Return the stall, or None.
+
+    `limit` is in seconds. `is_at_rest` is True if no worker is still making progress that could end the wait.
+    """
     overdue = {worker for worker, report in reports.items() if report.seconds >= limit}
     if not overdue:
         return None

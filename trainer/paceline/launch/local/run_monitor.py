@@ -218,7 +218,7 @@ class RunMonitor:
         return self._failure is not None
 
     def _command_failed(self) -> bool:
-        """Do the same under the launcher Command, where only the exit codes of the pods count."""
+        """Return True if the attempt has failed under the launcher Command, where only the pods' exit codes count."""
         coordinator, *pods = self._processes.replicas
         if all(pod.code() == 0 and time.monotonic() > (pod.ended or 0.0) + SUMMARY_SECONDS for pod in pods):
             coordinator.exit_is_harmless = True

@@ -13,7 +13,7 @@ ALTERNATIVES = "or else use --shared-dir or --exclude-results"
 
 
 class Backlog:
-    """The unstored files of one attempt. The passes update it, and any thread may call `describe`."""
+    """The files of one attempt that are not uploaded yet. The uploader updates it, and any thread may call `describe`."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
@@ -40,7 +40,7 @@ class Backlog:
         return name in self._since
 
     def may_wait_for(self, folder: str) -> bool:
-        """Return False for a folder that never comes to rest, and so must not keep other files from being stored."""
+        """Return False for a folder that the script keeps writing to, which must not delay other uploads."""
         now = time.monotonic()
         return now - self._waiting_since.get(folder, now) < SLOW_INTERVALS * self._interval
 

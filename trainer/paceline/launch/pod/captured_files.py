@@ -1,4 +1,4 @@
-"""Hold on to changed files as a pass has found them, while the script rewrites, renames or deletes them."""
+"""Keep changed files open as an upload pass has found them, even if the script renames or deletes them."""
 
 import hashlib
 import os
@@ -103,7 +103,7 @@ class Captured:
         return self.sha256() == sha256 and unfinished_files.is_whole(self.file, "", 0) is None
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         if self.file is not None:
             self.file.close()
 

@@ -15,7 +15,7 @@ NEWEST_KEPT = 2  # The attempts, besides the first, whose last version of a file
 
 @dataclass
 class Pass:
-    """The changes of one pass. They may be taken back until all other pods have finished the round `awaits`."""
+    """The changes of one upload pass. They can be rolled back until all other pods have finished round `awaits`."""
 
     awaits: int
     changes: list[Change] = field(default_factory=list)
@@ -49,7 +49,7 @@ class FileHistory:
         return len(self.passes) < count
 
     def change(self, name: str, file: ResultFile | None, is_append: bool = False) -> None:
-        """List a new version of a file, or none."""
+        """Record a new version of a file, or its removal from the index if `file` is None."""
         before = self.files.pop(name, None)
         if before is not None and before.attempt < self._attempt and not is_append:
             self.keep(before)
@@ -58,21 +58,24 @@ class FileHistory:
         self.passes[-1].changes.append(Change(name, before, file is None or file.kind == "deleted", is_append))
 
     def keep(self, file: ResultFile, suffix: str = "", is_permanent: bool = False) -> None:
-        """Set a version aside, until the script has succeeded or for good. An earlier training keeps its own."""
+        """Keep an old version under another name: until the script succeeds or, with `is_permanent`, for good.
+
+        A file that belongs to an earlier training stays in that training's folder instead.
+        """
         if file.has_contents and not (file.uid or file.is_set_aside):
             name = f"{EARLIER}{file.attempt}{suffix}/{file.name}"
             aside = replace(file, name=name, stored_as=file.own_path, is_set_aside=True, is_temporary=not is_permanent)
             self.files[name] = aside
 
     def keep_replaced(self, changes: Iterable[Change]) -> None:
-        """Set aside what the last changes before an unsuccessful exit have replaced, because they may be broken."""
+        """Keep the versions that were replaced just before a failure, because the new ones may be broken."""
         for change in {change.name: change for change in changes}.values():
             before = change.before
             if before and not change.is_append and f"{EARLIER}{before.attempt}/{before.name}" not in self.files:
                 self.keep(before, "-previous")
 
     def prune(self, has_succeeded: bool) -> None:
-        """Bound what is set aside. Names that differ only in their numbers count as versions of one file."""
+        """Limit the number of old versions. Names that differ only in their numbers count as versions of one file."""
         versions: dict[tuple[str, bool], dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
         for name, file in self.files.items():
             if file.is_set_aside and name.startswith(EARLIER):

@@ -104,7 +104,7 @@ class PodArchive:
         return 1 + max((number for number, _ in self._rounds()), default=0)
 
     def finish_round(self, number: int) -> float:
-        """Record that this pod has stored all it found in a round. Return the round that all others have finished."""
+        """Record that this pod has uploaded all changes of a round. Return the others' last finished round."""
         if self.index.workers == 1:
             return math.inf
         pod = self._launch.name
@@ -204,7 +204,7 @@ class PodArchive:
         self.index = replace(self.index, has_gap=index.has_gap or was_lost)
 
     def _give_way(self, merged: Mapping[str, Listed]) -> None:
-        """Set aside this pod's files that the script does not start with."""
+        """Move this pod's files to the old versions if the script starts with another pod's files of the same names."""
         pod = self._launch.name
         files = self.history.files
         rivals = []

@@ -5,6 +5,12 @@ the code of the first process that fails. If the pod restarts in place, it repor
 and starts the processes again for the next attempt.
 With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
 `spec.results`, it keeps their results.
+
+An attempt restores the working directory, runs the processes, and stores what they leave. A restart in place keeps the
+pod, and with it the node, the image and the GPUs. The operator gives its orders through the pod's annotations, and the
+supervisor reports through a connection that the operator keeps open; see `paceline_core/lifecycle/in_place.py`. The
+container still exits after a kill for lack of memory, because Kubernetes reports that cause only for a container that
+has exited.
 """
 
 import ctypes

@@ -1,4 +1,4 @@
-"""The order in which a pod's changed files count. Pure."""
+"""Decide in which order a pod's changed files are added to its index. Pure."""
 
 import posixpath
 import sys
@@ -10,10 +10,10 @@ from paceline.launch.pod.file_history import FileHistory
 
 
 def saves(times: Mapping[str, int], history: FileHistory) -> dict[str, str]:
-    """Return the folder with which each changed file counts, as in `Index.unfinished`, in the order of writing.
+    """Map each changed file to the folder with which it is restored as a unit, in the order of writing.
 
-    That is its outermost new folder, or else its own. A pass may fall between two files of one checkpoint, so the
-    folder of a series is new as long as all of its files are recent.
+    That is the file's outermost new folder, or else its own. A pass may run between two files of one checkpoint, so a
+    numbered folder counts as new as long as all of its files are recent.
     """
     stored = {name for name, file in history.files.items() if file.kind != "deleted" and not file.is_set_aside}
     known = half_stored.folders(stored)
@@ -30,7 +30,7 @@ def saves(times: Mapping[str, int], history: FileHistory) -> dict[str, str]:
 
 
 def groups(folders: Mapping[str, str]) -> Iterator[list[str]]:
-    """Divide the result of `saves` into the shortest runs of names that split no folder."""
+    """Split the result of `saves` into the smallest consecutive groups that keep each folder's files together."""
     last = {folder: position for position, folder in enumerate(folders.values())}
     group = []
     end = 0

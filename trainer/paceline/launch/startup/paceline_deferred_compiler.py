@@ -6,6 +6,7 @@ needs more than such marks: torch.compile, DistributedDataParallel, or the impor
 
 The placeholder copies private signatures, so sitecustomize installs it only in the tested releases of torch.
 
+The code that imports the compiler is https://github.com/pytorch/pytorch/blob/main/torch/_compile.py.
 It is a top-level module, so that a script that does not use Paceline does not import the package.
 """
 

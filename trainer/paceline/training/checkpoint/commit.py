@@ -2,6 +2,14 @@
 
 A checkpoint that is due while another is being written is skipped with a warning. One with a part that cannot be
 written is abandoned. This module does not need torch.
+
+A checkpoint consists of parts, which the servers or the ring's workers write themselves, and of each worker's state,
+which is sent here. The manifest is written only when all of them have arrived. A folder without a manifest is not a
+checkpoint, so a crash at any point leaves the earlier checkpoints as they were.
+
+Reports arrive in the threads of many connections, and storage can be slow. So those threads only queue jobs, and the
+`checkpoints` thread runs them in order. If a worker is lost before it has sent its state, its latest snapshot is used
+where that is possible. Otherwise the checkpoint is abandoned.
 """
 
 import hashlib

@@ -1,4 +1,19 @@
-"""Keep the record of each worker: whether it is connected, how far its script is, and whether it is lost."""
+"""Keep the record of each worker: whether it is connected, how far its script is, and whether it is lost.
+
+A worker's status starts as AWAITED, and becomes CONNECTED with its first connection. When its last connection or its
+report connection closes, it is DISCONNECTED, and a grace period starts. It is not lost yet, because a network fault
+looks the same as a crash. If it does not reconnect in time, `overdue` declares it LOST. To shorten that wait, each
+process holds a port open until it exits, which this module probes. A worker whose script ends normally says so, and has
+then LEFT.
+
+Each process that serves a rank has an incarnation, and a replacement has a higher one. A process with an outdated
+incarnation is refused, so a worker that was only frozen cannot come back beside its replacement. A lost worker is
+*dropped* if the others continue without it.
+
+The threads of the connections record events, and wait on the condition `changed`, for example for worker 0's model.
+Only the server's main thread declares workers lost and drops them. This module keeps the facts; `worker_loss.py`
+decides what follows from them.
+"""
 
 import logging
 import math

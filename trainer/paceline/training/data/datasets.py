@@ -178,7 +178,7 @@ class DataSet:
         return self._seed
 
     def _was_resized(self, saved_about: str) -> bool:
-        """Return True if the dataset has another length than in the checkpoint, and is alike on all workers."""
+        """Return True if the dataset's length differs from the checkpoint's, and all workers have the same dataset."""
         if not self._is_resumed() or re.findall(LENGTH, saved_about) == re.findall(LENGTH, self._about):
             return False
         return self._store.differs_from(f"data/{self.number}/resized", self._about) is None

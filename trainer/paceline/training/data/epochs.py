@@ -220,7 +220,7 @@ class Epochs:
         return skipped
 
     def script_epoch(self) -> int:
-        """Return the next epoch, without the skipped ones that the script's loops have yet to pass."""
+        """Return the next epoch as the script counts it, without the skipped epochs that it has yet to reach."""
         return self.next_epoch() - self._passed
 
     def started(self, epoch: int) -> int:

@@ -23,7 +23,7 @@ class DeclaredLoops:
         self._depth = 0  # The number of open loops.
 
     def epochs(self, loader: ShardedLoader, count: int) -> EpochRange:
-        """Return the epochs that a resumed run has not completed. A loop that it had left has none."""
+        """Return the epochs that a resumed run has not completed. There are none after a `break` in the loop."""
         resume = self._resume()
         self._set_budget(f"{count} epochs")
         start = loader.data_set.epochs.script_epoch()

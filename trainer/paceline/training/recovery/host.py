@@ -101,7 +101,7 @@ class ResumeHost:
         return False
 
     def snapshot_captured(self, with_changes: bool) -> None:
-        """Fix this worker's part of the checkpoint, with or without the script's changes since the step."""
+        """Copy this worker's part of the checkpoint, with or without the script's changes since the step."""
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
         """Send the snapshot for a checkpoint, or the reason why there is none."""

@@ -1,4 +1,20 @@
-"""The state machine that takes a restarted script back to its snapshot, and then takes new snapshots."""
+"""The state machine that takes a restarted script back to its snapshot, and then takes new snapshots.
+
+A Python loop cannot be saved, so a resumed script runs from its first line again. Paceline sees only the calls that the
+script makes: it registers objects, requests batches and steps optimizers. The loaders and the backend report those
+calls to `Resume`, in the training thread.
+
+A snapshot holds one worker's data position, random state and registered objects at a request for a batch. After a
+restart, the loaders skip epochs and batches until they reach that position. Only then is the snapshot applied, because
+the code on the way there may draw random numbers or change the objects. `Phase` lists these stages.
+
+The replacement of a single worker starts from a snapshot that can be older than the weights, because the others have
+trained on. It then *replays* the steps since the snapshot: the script runs them, but their updates are not applied
+again. A replay computes with newer weights, so it is allowed only if no registered state can depend on the weights.
+
+Once the script is live, this module takes two kinds of snapshots. Those for a replacement are published at step
+boundaries, as `snapshot_schedule.py` decides. Those for a checkpoint are captured by `due_snapshot.py`.
+"""
 
 import copy
 import logging
@@ -194,7 +210,10 @@ class Resume:
         return bool(self.snapshot.stops_loop)
 
     def loop_passed(self) -> None:
-        """Handle the end of a declared loop. Before the position, restore the objects that have not changed since."""
+        """Handle the end of a declared loop.
+
+        Before the saved data position is reached, restore each object that had not changed after this loop.
+        """
         if self.snapshot is None or not self.is_before_position:
             self._script.loop_ended()
             return
@@ -340,7 +359,7 @@ class Resume:
         return replace(record, optimizers=len(self._host.groups), objects=objects)
 
     def _claim(self, snapshot: WorkerSnapshot, before: RunRecord) -> None:
-        """Restore the objects and optimizers that the script adds between the position and its first step."""
+        """Restore the objects and optimizers that the script registers between its data position and next step."""
         added = self._script.objects.keys() - {*before.objects, step_loop.NAME}
         states = {name: state for name, state in snapshot.objects.items() if name in added}
         has_optimizer = before.optimizers < min(len(self._host.groups), len(snapshot.steps))
@@ -350,7 +369,7 @@ class Resume:
             self._at_restore = self._with_claims(before)
 
     def _compare(self) -> None:
-        """State once how this run differs from the saved one. Only worker 0 reports what all workers share."""
+        """Warn once of each difference from the saved run. Only worker 0 reports those that all workers share."""
         snapshot = self.snapshot
         if snapshot is None or self._is_compared:
             return
@@ -395,14 +414,14 @@ class Resume:
         return any("initial_lr" in now and now["lr"] != then["lr"] for now, then in zip(current, saved, strict=False))
 
     def _check_replayable(self) -> None:
-        """Have a loss restart all workers if a replay may end with another state than the lost worker's."""
+        """Make the loss of this worker restart all workers, if a replay might not reproduce its state."""
         host = self._host
         is_open = host.publishes_snapshots and host.is_exact and self._script.is_replayable
         if is_open and (reason := self._script.replay_obstacle(checks_scale=host.repair is not None)):
             self._script.forbid_replay(reason)
 
     def _check_first_stage(self) -> None:
-        """Do the same if the script trains on after a loop."""
+        """Make the loss of this worker restart all workers, if the script continues training after a finished loop."""
         if self._script.loops.ended and self._host.publishes_snapshots and self._host.is_exact:
             self._script.forbid_replay("a replacement would repeat the code between two loops with later weights")
 

@@ -116,7 +116,7 @@ class ScriptState:
         self._left_loops[key] = epochs
 
     def step_started(self) -> None:
-        """Handle the start of a step, which shows that a resumed run must pass the loops that were left."""
+        """Handle the start of a step. A resumed run must then skip the loops that the script has left with `break`."""
         self.loaded.stop_watching()
         self.loops.left |= self._left_loops
         self._left_loops.clear()
@@ -187,10 +187,11 @@ class ScriptState:
         return {name: value for name, value in self.objects.items() if not any(value is each for each in self._trained)}
 
     def replay_obstacle(self, checks_scale: bool) -> str | None:
-        """Return why a replay, which computes with newer weights, may not reach this worker's state; or None.
+        """Return why a replay, which computes with newer weights, might not reproduce this worker's state, or None.
 
-        It sees other overflows too, so a GradScaler needs a backend that `checks_scale` against the other workers'.
-        An integration's own scalars do not count, because it requests a snapshot after each evaluation.
+        A replay also sees other overflows, so a GradScaler needs a backend that compares the scale with the other
+        workers' (`checks_scale`). An integration's own scalars do not count, because it requests a snapshot after each
+        evaluation.
         """
         for name, value in self.own_objects().items():
             if not type(value).__module__.startswith(INTEGRATIONS):

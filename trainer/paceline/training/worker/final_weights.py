@@ -48,7 +48,7 @@ def check(parameters: Sequence[torch.Tensor], store: CommonStore, forgotten_step
 
 
 class ModelOnServers:
-    """A model as the servers got it. At the end, worker 0 writes whatever they lack of its state dict."""
+    """A model that is trained on parameter servers. At the end, worker 0 writes the entries that the servers lack."""
 
     def __init__(self, launch: Launch, index: int, model: torch.nn.Module) -> None:
         self._launch = launch
@@ -60,7 +60,10 @@ class ModelOnServers:
             self._held |= self._names
 
     def save_rest(self) -> None:
-        """Write the computed and added entries, or the whole model if it has lost parameters. Raises OSError."""
+        """Write the state dict's entries that the servers lack. Raises OSError.
+
+        If the script has removed parameters, as merging an adapter does, write the whole model instead.
+        """
         if removed := self._names - parameter_names(self._model):
             self._replace(min(removed))
             return
@@ -82,7 +85,7 @@ class ModelOnServers:
             script_warnings.warn(OF_ONE_WORKER, removed)
 
     def _write(self, tensors: Mapping[str, torch.Tensor], name: str) -> bool:
-        """Write a file, or return False if nobody would get it."""
+        """Write these tensors to a file. Return False if the training has no folder for its final weights."""
         folder = weights.final_folder(self._launch, sum(each.nbytes for each in tensors.values()))
         if folder is not None:
             converted = {key: storable(each) for key, each in tensors.items()}

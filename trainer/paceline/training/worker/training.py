@@ -217,7 +217,10 @@ class Training:
         self.script.forbid_replay(reason)
 
     def _record_frozen(self, model: torch.nn.Module) -> None:
-        """Record the base of a model. That of a later stage may be the result of an earlier one, and is left out."""
+        """Record a model's frozen weights, to compare them on a resume.
+
+        Those of a later stage are left out, because an earlier stage may have trained them.
+        """
         is_saved = self.launch.spec.checkpoint is not None or self.launch.resume is not None
         if is_saved and self.launch.ordinal == 0 and not (self._has_read_data or self._data_sets.has_epoch_loop):
             known = {parameter for each in self._models for parameter in each.parameters()}

@@ -60,7 +60,7 @@ def test_all_workers_get_the_same_mean(workers, streams, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_one_value_decides_whether_a_piece_is_finite(dtype):
+def test_single_nonfinite_element_is_detected_in_a_chunk(dtype):
     overflowing = 2 * torch.finfo(dtype).max ** 0.5
     found = []
     for value in (0, -1.99, 2, overflowing / 4, overflowing, -torch.inf, torch.nan):

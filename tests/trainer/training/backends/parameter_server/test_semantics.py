@@ -141,7 +141,7 @@ def test_sparse_gradient_of_another_parameter_is_refused() -> None:
 
 
 @pytest.mark.parametrize("clips", [False, True])
-def test_unscaling_is_not_taken_for_clipping(caplog, clips):
+def test_unscaling_is_not_mistaken_for_clipping(caplog, clips):
     parameter = nn.Parameter(torch.ones(4))
     optimizer = torch.optim.SGD([parameter])
     signature = describe(nn.ParameterList([parameter]), optimizer)

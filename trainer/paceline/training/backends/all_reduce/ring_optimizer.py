@@ -178,7 +178,7 @@ class RingOptimizer:
             parameter.grad = None
 
     def _settle(self) -> None:
-        """Make the gradients final."""
+        """Finish averaging the gradients, and clip them."""
         trained = trained_parameters(self.optimizer)
         if len(trained) != len(self.parameters) or any(map(is_not, trained, self.parameters)):
             if not set(self.parameters) <= set(trained):

@@ -64,7 +64,7 @@ class WholeState:
             self._filled[number] = None
 
     def added(self) -> None:
-        """Take the newest group's weights, after worker 0's broadcast, as its initial or restored state."""
+        """Record the newest optimizer group's initial or restored weights, after worker 0 has broadcast them."""
         number = len(self._groups) - 1
         if number in self._filled:
             self._filled[number] = self._checksums(number)

@@ -232,7 +232,7 @@ class ShardedBackend(TrainingBackend):
         return snapshot.objects
 
     def snapshot_captured(self, with_changes: bool) -> None:
-        """Fix this worker's part of the checkpoint."""
+        """Copy this worker's part of the checkpoint, so that later steps do not change it."""
         self._checkpoints.take_parts(with_changes)
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:

@@ -232,7 +232,7 @@ def verified(location: CheckpointLocation, file: StoredFile, advance: Advance = 
 
 @contextmanager
 def _reading(where: str) -> Iterator[None]:
-    """Tell damage from a failure to read, which says nothing about the checkpoint and must not get it skipped."""
+    """Convert read errors. Only a missing or malformed file means damage, for which a checkpoint is skipped."""
     try:
         yield
     except FileNotFoundError as error:

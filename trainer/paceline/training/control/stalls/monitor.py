@@ -122,7 +122,7 @@ class StallMonitor:
         return stall
 
     def _announce(self, stall: Stall | None) -> None:
-        """Log a new stall. Workers also stop reporting when they fail, which neither ends nor changes it."""
+        """Log a new stall, or its end. A worker that fails stops reporting, which must not end or change the stall."""
         before = self._announced
         time_seen, version = self._seen
         has_passed = self._measured.version > version or self._polled > time_seen + AFTERMATH_SECONDS

@@ -65,7 +65,7 @@ class ProgressWatch:
         return max(MIN_SAMPLE_SECONDS, self._limit / REPORTS_PER_LIMIT)
 
     def precede(self, timeout: float) -> None:
-        """Report early enough for a script whose own collectives time out after these seconds. Call this first."""
+        """Report a stall before the script's own collectives time out after these seconds. Call this first."""
         self._timeout = timeout
         self._limit = min(self._limit, stalls.limit(0.0, timeout))
 

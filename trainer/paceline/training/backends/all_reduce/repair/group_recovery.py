@@ -2,6 +2,11 @@
 
 A replacement's script runs up to the request for the batch in which the ring broke, and needs the weights as they were
 there. So every worker copies its small buffers at each batch request, and watches larger tensors for changes.
+
+The replacement receives that state when it joins, but its script is then still at the lost worker's snapshot. It
+replays the steps in between, which moves its data position and random state forward, and then installs the state. At
+its first reduction, its state is compared with the others'. A difference raises PeerLost, so that the workers never
+train on with different weights.
 """
 
 from collections.abc import Mapping
@@ -89,7 +94,7 @@ class GroupRecovery:
         return self.lasting_obstacle() or self.group.buffers.obstacle() or _obstacle_of_state(self.group)
 
     def lasting_obstacle(self) -> str | None:
-        """Return such a reason that holds for the rest of the training, or None."""
+        """Return a reason why this group's work can never be repeated in a new ring, or None."""
         group = self.group
         if group.calls_closures:
             return "the optimizer calls a closure"

@@ -6,6 +6,11 @@ interrupted reduction. A replacement receives the model and the optimizer state.
 snapshot, replays the steps since then without their updates, and installs what it received after the last one.
 
 This works only if nothing but gradients and small buffers was in flight; `obstacle` says why not.
+
+A rebuild has three stages. The workers meet at the coordinator (`regrouping.py`). Each then draws the same conclusions
+from everyone's progress (`agreement.py`), so no leader is needed. Finally they form the new process groups, and send
+each other what they lack (`group_recovery.py`). If the ring breaks again on the way, they start over with the next
+generation.
 """
 
 import logging
@@ -188,7 +193,7 @@ class RingRecovery:
                 self._resume.stop_timed_snapshots()
 
     def _is_beyond_repair(self) -> bool:
-        """Return True if `obstacle` will never be None again."""
+        """Return True if the ring cannot be rebuilt for the rest of the training."""
         has_own_collectives = (
             self._maker.owns_default and dist.is_initialized() and process_groups.default_group_was_used()
         )

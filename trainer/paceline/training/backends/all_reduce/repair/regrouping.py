@@ -2,6 +2,13 @@
 
 Each worker reports its progress, and gets everyone's once all have arrived, except for lost workers that the others
 continue without. A worker that finds the resulting group broken requests the next one. No process group is kept here.
+
+Each group has a generation number. When a group breaks, its keys in the coordinator's store are retired, so that a
+worker that is still connecting to it fails at once and arrives for the next generation.
+
+This code runs in the coordinator. The thread of each worker's store connection blocks in `Regrouping.regroup` until the
+rendezvous is complete. The main thread calls `poll`, because dropping a lost worker can complete it too. Both use the
+membership's lock, so that a worker cannot be dropped and admitted at the same time.
 """
 
 from collections.abc import Callable

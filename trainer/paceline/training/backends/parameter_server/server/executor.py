@@ -1,4 +1,16 @@
-"""Execute the state machine's actions on one shard, in order, and publish the outcomes to the connections."""
+"""Execute the state machine's actions on one shard, in order, and publish the outcomes to the connections.
+
+The state machine on shard 0 decides which pushes form an update, and `sequencer.py` sends every shard the same orders.
+So all shards pass through the same versions without a lock between them.
+
+Each shard of an optimizer group has one executor thread, which owns its parameters and optimizer state. A connection's
+thread receives a push into a buffer, hands it over, and waits for the outcome. The executor takes the orders from a
+queue. For an update, it averages the pushes and steps the optimizer bucket by bucket, so that the first buckets of the
+reply can leave while the later ones are computed. Clipping needs the norm of the whole gradient, and so takes an extra
+pass. With replication, an update is sent to the replica before it is applied.
+
+Any other thread that needs a consistent view of the tensors calls `ask`, which runs its function between two actions.
+"""
 
 import logging
 import math

@@ -1,4 +1,16 @@
-"""The server's side of the lane protocol, without I/O: which frames are valid, what they change, and the replies."""
+"""The server's side of the lane protocol, without I/O: which frames are valid, what they change, and the replies.
+
+A lane is one of the connections between a worker and a shard. The buckets are divided among the lanes, so that several
+threads can transfer and decrypt them at once.
+
+A worker first sends a JOIN, which is answered with the parameters. In each step, it sends its buckets of gradients as
+the backward pass produces them, and then a COMMIT. Nothing is applied before the COMMIT, so a bucket can be sent again
+if the script changes it, and a worker that dies in the middle of a push leaves no trace. The reply has the outcome,
+followed by the new parameters.
+
+After a broken connection, a worker may repeat a push that was already complete. Its data is then discarded, so that no
+gradient is applied twice. Keeping I/O out of this module lets tests drive the protocol frame by frame.
+"""
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
