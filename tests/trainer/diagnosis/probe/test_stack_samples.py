@@ -23,6 +23,7 @@ from paceline.diagnosis.probe.stack_sampler import Sample, StackSampler
 from paceline.diagnosis.probe.timed_loaders import TimedLoaders
 from paceline.diagnosis.records.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.training.control.collectives.store_client import StoreClient
+from paceline.training.worker import step_profiler
 from paceline_core.diagnosis.findings import Location
 from paceline_core.diagnosis.measurements import Phase, Work
 from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack
@@ -179,6 +180,13 @@ def test_scheduler_does_not_rename_the_optimizers_step():
     optimizer.param_groups[0]["params"][0].grad = X
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
     assert stack_rules.read(stack_in("add_", optimizer.step)).call == "torch.Optimizer.step"
+
+
+def test_start_of_pacelines_profiler_is_not_the_scripts_work(monkeypatch):
+    monkeypatch.setattr(step_profiler.torch_profiler, "start", lambda: 1 / zlib.crc32(b""))
+    profiler = step_profiler.StepProfiler()
+    profiler.answer(f"id={'0' * 32}&steps=1")
+    assert stack_rules.read(stack_in("crc32", lambda: profiler.step_ended(1))).activity is Activity.PACELINE
 
 
 def test_deep_recursion_keeps_its_innermost_line():

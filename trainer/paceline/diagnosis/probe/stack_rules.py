@@ -21,6 +21,7 @@ TOOLS = ("torch.utils.data", "torch.profiler", "torch.cuda.memory", "copy", "pic
 NOT_MODELS = ("torchmetrics", "torchvision.transforms", "kornia.augmentation")  # Although they are nn.Modules.
 # These modules wrap a model. Lightning calls a whole training step through one.
 WRAPPERS = ("torch.nn.parallel", "lightning", "pytorch_lightning")
+PROFILER = "paceline.training.worker.step_profiler"  # Whatever torch does below it is caused by `paceline profile`.
 PLUMBING = (
     *("torch.nn.modules.module", "torch.utils._contextlib", "torch._compile", "torch._dynamo.eval_frame"),
     *("contextlib", "runpy"),
@@ -118,6 +119,8 @@ def wait_in(stack: Sequence[Site]) -> Activity:
 def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
     below = _split(stack)[1]
     leaf = stack[-1]
+    if any(site.module == PROFILER for site in stack):
+        return Activity.PACELINE
     if activity := next((activity for frames, activity in RECOGNIZED if _is_in(stack, frames)), None):
         return Activity.IDLE_LOADER if activity is Activity.AWAITING_LOADER and not awaits_loader(stack) else activity
     innermost = next((site for site in reversed(stack) if site.owner is not Owner.LIBRARY or site.uses_torch), leaf)

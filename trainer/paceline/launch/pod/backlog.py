@@ -13,7 +13,7 @@ ALTERNATIVES = "or else use --shared-dir or --exclude-results"
 
 
 class Backlog:
-    """The files of one attempt that are not uploaded yet. The uploader updates it, and any thread may call `describe`."""
+    """The files of one attempt that are not uploaded yet. The uploader updates it. Any thread may call `describe`."""
 
     def __init__(self, interval: float) -> None:
         self._interval = interval
