@@ -44,7 +44,7 @@ def add(
     stored.add_argument("--list", action="store_true", help="list the stored trainings with this name instead")
     stored.add_argument("--id", help="download this one of them")
     for name, summary in (
-        ("suspend", "save a training's checkpoint and remove its pods"),
+        ("suspend", "remove a training's pods, after a last checkpoint if it saves them"),
         ("resume", "resume a suspended training"),
         ("delete", "delete a training and its pods, but not its checkpoints or results"),
     ):
@@ -71,7 +71,7 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--exclude-results", action="append", metavar="PATTERN", help=not_kept)
     option("--code-store", metavar="URL", help="location of the code alone, instead of --storage")
     option("--name", help="name of the training (default: the script's, or the manifest's)")
-    option("--image", help=f"any image with PyTorch (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
+    option("--image", help=f"an image with a recent PyTorch (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")
     option(
         "--run-as-user", type=int, metavar="UID", help="the pods' user, for an image whose own is root; 0 allows root"
     )
