@@ -1,4 +1,4 @@
-# The language model on 2 workers with a GPU each, and 2 parameter servers on CPUs.
+# The language model on 2 pods with 2 GPUs each, and 2 parameter servers on CPUs.
 apiVersion: paceline.dev/v1alpha1
 kind: DistributedTraining
 metadata:
@@ -8,6 +8,7 @@ spec:
   parameterServer:
     replicas: 2
     strategy: Synchronous
+    reduceInPod: true  # A pod's GPUs average their gradients, and the pod pushes and pulls each byte once.
     template:
       spec:
         containers:
@@ -25,4 +26,4 @@ spec:
             # Worker 0 logs the SHA-256 of the weights that it saves, so that you can compare runs.
             command: [python, -m, paceline.examples.language, --save, weights.safetensors]
             resources:
-              limits: {nvidia.com/gpu: 1, cpu: 2, memory: 8Gi}
+              limits: {nvidia.com/gpu: 2, cpu: 4, memory: 16Gi}

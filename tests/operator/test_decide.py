@@ -61,6 +61,15 @@ def test_lost_worker_restarts_a_synchronous_training(strategy: str, how: str) ->
     assert scene.state.attempt == 1
 
 
+@pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
+def test_lost_worker_restarts_all_if_pods_reduce_their_gradients(strategy: str) -> None:
+    servers = {"strategy": strategy, "reduceInPod": True}
+    spec = a_spec(parameterServer=servers, checkpoint={"everySteps": 10, "to": "s3://bucket/digits"})
+    spec["workers"]["processesPerReplica"] = 2
+    scene = Scene(spec).running().fail("worker-1")
+    assert sorted(names(settle(scene))) == ["ps-0", "worker-0", "worker-1"]
+
+
 def test_asynchronous_worker_is_replaced_with_backoff() -> None:
     scene = Scene(a_spec(workers=3, strategy="Asynchronous", runPolicy={"backoffLimit": 9})).running()
     for count, delay in enumerate((0, 1, 2, 4), start=1):

@@ -56,6 +56,11 @@ class Knobs:
         """Return the ranks that push to the servers."""
         return range(0, world_size, self.learner)
 
+    def learner_ranks(self, rank: int) -> range:
+        """Return the ranks that share their pushes with this one, starting with the one that sends them."""
+        first = rank - rank % self.learner
+        return range(first, first + self.learner)
+
     def follows_slowest(self, world_size: int) -> bool:
         """Return True if, over many steps, all workers advance at the pace of the slowest."""
         needs_all = self.quorum is None or (self.local is not None and self.quorum >= len(self.members(world_size)))

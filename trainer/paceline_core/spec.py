@@ -51,6 +51,14 @@ LOCAL_STEPS_SEND_NO_GRADIENTS = (
     "`gradients.encoding` does not apply to local steps, which send no gradients: set "
     "`parameterServer.localSteps.encoding` instead"
 )
+LOCAL_STEPS_REDUCE_IN_POD = (
+    "`parameterServer.reduceInPod` does not apply to local steps, where a pod's workers always average their "
+    "gradients: remove the field"
+)
+REDUCE_IN_POD_RESTARTS_ALL = (
+    "`parameterServer.reduceInPod` cannot be combined with `workers.minReplicas` or `parameterServer.replication`, "
+    "because with it a lost process restarts the training from the newest checkpoint: remove it, or those fields"
+)
 
 
 class Topology(StrEnum):
@@ -136,6 +144,13 @@ class ParameterServer(_StrategySettings):
         description="Extra copies of each shard on other servers. With 1, losing a server loses no update: the "
         "others save a checkpoint of the current state. Requires `checkpoint`, at least 2 servers and a mode in "
         "which updates wait for all workers. Default: 0, resume from the latest checkpoint.",
+    )
+    reduce_in_pod: bool = Field(
+        default=False,
+        description="Average the gradients of each pod's workers within the pod, over NCCL on GPUs, so that the pod "
+        "pushes and pulls each byte once. The strategy then counts pods instead of workers, the rounding changes, "
+        "and a lost process restarts the training. It changes nothing in pods of one worker. Not with LocalSteps, "
+        "`replication`, `workers.minReplicas` or embedding tables. Default: false.",
     )
     optimizers: tuple[Annotated[str, Field(pattern=OPTIMIZER_PATTERN)], ...] = Field(
         default=(),
@@ -234,9 +249,9 @@ class Workers(Strict):
     processes_per_replica: Literal["Auto"] | Annotated[int, Field(ge=1, le=64)] = Field(
         default="Auto",
         description="Processes per worker pod, each a worker with its own rank: a number, or Auto for one per GPU in "
-        "the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod's processes average "
-        "their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs. With "
-        "launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.",
+        "the limits of container `trainer` (one without GPUs). With strategy LocalSteps or `reduceInPod`, a pod's "
+        "processes average their gradients and count as one worker. Set a number if a ResourceClaim provides several "
+        "GPUs. With launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.",
     )
     replace_stragglers: ReplaceStragglers | None = Field(
         default=None,
@@ -403,7 +418,9 @@ class TrainingSpec(Strict):
         ]
         if self.runs_command and (refused := self._problems_of_launcher()):
             raise ValueError("; ".join(refused))
-        problem = None if self.ring else self.server.problem(self.world_size)
+        if self.server.reduce_in_pod and not self.ring and (conflict := self.conflict_with_reduce_in_pod()):
+            raise ValueError("; ".join([*problems, conflict]))
+        problem = None if self.ring else self._problem_of_strategy()
         problems += [
             text for text in (problem, self._problem_of_minimum(), self._problem_of_replication()) if text is not None
         ]
@@ -414,6 +431,20 @@ class TrainingSpec(Strict):
         if problems:
             raise ValueError("; ".join(problems))
         return self
+
+    def _problem_of_strategy(self) -> str | None:
+        if not self.reduces_in_pod:
+            return self.server.problem(self.world_size)
+        problem = self.server.problem(self.workers.replicas)
+        return problem and f"{problem} (with `{SERVERS_FIELD}.reduceInPod`, each pod counts as one worker)"
+
+    def conflict_with_reduce_in_pod(self) -> str | None:
+        """Return why this training with parameter servers cannot set `reduceInPod`, or None if it can."""
+        if self.server.knobs(self.world_size).local is not None:
+            return LOCAL_STEPS_REDUCE_IN_POD
+        if self.workers.min_replicas is not None or self.server.replication:
+            return REDUCE_IN_POD_RESTARTS_ALL
+        return None
 
     def _problems_of_launcher(self) -> list[str]:
         is_set = {
@@ -524,10 +555,18 @@ class TrainingSpec(Strict):
     def _mode_knobs(self) -> Knobs:
         knobs = RING if self.ring else self.server.knobs(self.world_size)
         processes = self.workers.processes
+        if self.reduces_in_pod:
+            # A replacement replays from its own snapshot, so those of one pod would not be at the same step.
+            return replace(self.server.knobs(self.workers.replicas), learner=processes, replaces_alone=False)
         if knobs.local is None or processes == 1:
             return knobs
         # With local steps, the processes of one pod act as a single worker.
         return replace(self.server.knobs(self.workers.replicas), learner=processes)
+
+    @property
+    def reduces_in_pod(self) -> bool:
+        """Return True if pods have several workers, and push only the mean of their gradients."""
+        return not self.ring and self.server.reduce_in_pod and self.workers.processes > 1
 
     @property
     def replaces_alone(self) -> bool:

@@ -257,6 +257,12 @@ spec:
                     maximum: 1
                     minimum: 0
                     type: integer
+                  reduceInPod:
+                    description: 'Average the gradients of each pod''s workers within the pod, over NCCL on GPUs, so that
+                      the pod pushes and pulls each byte once. The strategy then counts pods instead of workers, the rounding
+                      changes, and a lost process restarts the training. It changes nothing in pods of one worker. Not with
+                      LocalSteps, `replication`, `workers.minReplicas` or embedding tables. Default: false.'
+                    type: boolean
                   optimizers:
                     description: 'Custom optimizers that the servers may import and run, each as `module:Class`. They must
                       update parameters element-wise. Default: only those in torch.optim.'
@@ -1880,6 +1886,9 @@ spec:
                 - rule: has(self.replication) == has(oldSelf.replication) && (!has(self.replication) || self.replication ==
                     oldSelf.replication)
                   message: '`parameterServer.replication` cannot be changed: delete and recreate the training'
+                - rule: has(self.reduceInPod) == has(oldSelf.reduceInPod) && (!has(self.reduceInPod) || self.reduceInPod ==
+                    oldSelf.reduceInPod)
+                  message: '`parameterServer.reduceInPod` cannot be changed: delete and recreate the training'
                 - rule: has(self.optimizers) == has(oldSelf.optimizers) && (!has(self.optimizers) || self.optimizers == oldSelf.optimizers)
                   message: '`parameterServer.optimizers` cannot be changed: delete and recreate the training'
               allReduce:
@@ -2114,9 +2123,9 @@ spec:
                     - rule: 'type(self) == int ? (int(self) >= 1 && int(self) <= 64) : (string(self) == ''Auto'')'
                       message: must be Auto or a whole number from 1 to 64
                     description: 'Processes per worker pod, each a worker with its own rank: a number, or Auto for one per
-                      GPU in the limits of container `trainer` (one without GPUs). With strategy LocalSteps, a pod''s processes
-                      average their gradients and count as one worker. Set a number if a ResourceClaim provides several GPUs.
-                      With launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.'
+                      GPU in the limits of container `trainer` (one without GPUs). With strategy LocalSteps or `reduceInPod`,
+                      a pod''s processes average their gradients and count as one worker. Set a number if a ResourceClaim
+                      provides several GPUs. With launcher Command, this is the value of PET_NPROC_PER_NODE. Default: Auto.'
                   replaceStragglers:
                     description: 'Replace a lasting straggler, preferably on another node. Requires `checkpoint`, and does
                       not count against `backoffLimit`. Default: off.'
@@ -2635,6 +2644,17 @@ spec:
                 == 0 || !has(self.runPolicy) || !has(self.runPolicy.backoffLimit) || self.runPolicy.backoffLimit > 0'
               message: '`parameterServer.replication` needs a `runPolicy.backoffLimit` of at least 1: the training restarts
                 after a server is lost'
+            - rule: '!has(self.parameterServer) || !has(self.parameterServer.reduceInPod) || !self.parameterServer.reduceInPod
+                || !(self.topology == ''ParameterServer'' && (has(self.parameterServer) && has(self.parameterServer.strategy)
+                ? self.parameterServer.strategy : ''Synchronous'') in [''LocalSteps''] || self.topology == ''AllReduce'' &&
+                false)'
+              message: '`parameterServer.reduceInPod` does not apply to local steps, where a pod''s workers always average
+                their gradients: remove the field'
+            - rule: '!has(self.parameterServer) || !has(self.parameterServer.reduceInPod) || !self.parameterServer.reduceInPod
+                || (!has(self.workers.minReplicas) && (!has(self.parameterServer) || !has(self.parameterServer.replication)
+                || self.parameterServer.replication == 0))'
+              message: '`parameterServer.reduceInPod` cannot be combined with `workers.minReplicas` or `parameterServer.replication`,
+                because with it a lost process restarts the training from the newest checkpoint: remove it, or those fields'
             - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || self.topology == ''AllReduce'''
               message: '`workers.launcher: Command` needs `topology: AllReduce`: change the topology, or remove the launcher'
             - rule: '!has(self.workers.launcher) || self.workers.launcher != ''Command'' || !has(self.checkpoint)'

@@ -8,10 +8,12 @@ from paceline_core.manifest.checkpoint_policy import MISSING_SCHEDULE
 from paceline_core.manifest.gang import UNUSED_QUEUE, WITH_QUEUES
 from paceline_core.manifest.launcher import NEEDS_PACELINE, Launcher, refusal
 from paceline_core.spec import (
+    LOCAL_STEPS_REDUCE_IN_POD,
     LOCAL_STEPS_SEND_NO_GRADIENTS,
     MEMBERS,
     MIN_REPLICATED_SERVERS,
     NEEDS_RING,
+    REDUCE_IN_POD_RESTARTS_ALL,
     SERVERS_FIELD,
     STRAGGLERS_NEED_CHECKPOINT,
     Topology,
@@ -128,9 +130,18 @@ REPLICATION_RULES = [
         "restarts after a server is lost",
     },
 ]
+MAKES_LOCAL_STEPS = _mode_is_in(modes.names(lambda mode: mode.knobs.local is not None))
+NOT_REDUCED_IN_POD = f"!has({SERVERS}) || !has({SERVERS}.reduceInPod) || !{SERVERS}.reduceInPod"
+REDUCE_IN_POD_RULES = [
+    {"rule": f"{NOT_REDUCED_IN_POD} || !({MAKES_LOCAL_STEPS})", "message": LOCAL_STEPS_REDUCE_IN_POD},
+    {
+        "rule": f"{NOT_REDUCED_IN_POD} || (!has(self.workers.minReplicas) && ({NOT_REPLICATED}))",
+        "message": REDUCE_IN_POD_RESTARTS_ALL,
+    },
+]
 ENCODING_RULE = {
     "rule": f"!has(self.gradients) || !has(self.gradients.encoding) || self.gradients.encoding == '{Encoding.FLOAT32}' "
-    f"|| !({_mode_is_in(modes.names(lambda mode: mode.knobs.local is not None))})",
+    f"|| !({MAKES_LOCAL_STEPS})",
     "message": LOCAL_STEPS_SEND_NO_GRADIENTS,
 }
 RING = next(filter(is_ring, Topology))
@@ -178,6 +189,7 @@ def add_to(spec: Schema) -> None:
         *SPEC_RULES,
         *SCALING_RULES,
         *REPLICATION_RULES,
+        *REDUCE_IN_POD_RULES,
         *LAUNCHER_RULES,
         ENCODING_RULE,
         MANAGER_RULE,

@@ -335,6 +335,7 @@ def test_slow_period_names_the_line_that_is_new(activity):
         (healthy, {"cpu": CpuUse(8, 4, 8, 0.3, 0.6)}, "settings", "threads to 2"),
         (on(None, exchange=1), {"script": ScriptSetup(exchanges=4)}, "settings", "DDP model's no_sync"),
         (on(None, exchange=1), {"script": ScriptSetup(backward_passes=4)}, "communication", "more accumulation"),
+        (on(None, link=1), {"script": ScriptSetup(pod_senders=4)}, "communication", "reduceInPod, so that the 4"),
         (spends("data", "starting_loader"), {"script": ScriptSetup(has_persistent_loader=True)}, "data", "once"),
         (on(None, collection=1), {"script": ScriptSetup(collects_together=True)}, "garbage_collection", "Raise"),
         (lengths, {}, "uneven_batches", "a sampler"),

@@ -132,6 +132,31 @@ PLACE = "spec.workers.template.spec.containers[0]"
             "`parameterServer.localSteps.encoding` instead",
         ),
         (
+            {"parameterServer": {"reduceInPod": True, "strategy": "LocalSteps"}},
+            "spec: `parameterServer.reduceInPod` does not apply to local steps, where a pod's workers always average "
+            "their gradients: remove the field",
+        ),
+        *(
+            (
+                {"checkpoint": {"everySteps": 5}, "parameterServer": {"reduceInPod": True} | servers} | more,
+                "spec: `parameterServer.reduceInPod` cannot be combined with `workers.minReplicas` or "
+                "`parameterServer.replication`, because with it a lost process restarts the training from the newest "
+                "checkpoint: remove it, or those fields",
+            )
+            for servers, more in [
+                ({"replication": 1, "replicas": 2}, {}),
+                ({}, {"workers": workers()["workers"] | {"minReplicas": 1}}),
+            ]
+        ),
+        (
+            {
+                "parameterServer": {"reduceInPod": True, "strategy": "BackupWorkers"},
+                "workers": workers()["workers"] | {"replicas": 1, "processesPerReplica": 4},
+            },
+            "spec: `backupWorkers.backups` is 1, but there are 1 workers: it must be less, because an update needs at "
+            "least one gradient (with `parameterServer.reduceInPod`, each pod counts as one worker)",
+        ),
+        (
             {"gradients": {"encoding": "Int4"}},
             "spec.gradients.encoding: 'Int4' is not allowed: write Float32, BFloat16 or Int8",
         ),

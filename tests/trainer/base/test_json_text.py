@@ -28,7 +28,8 @@ BETWEEN_PROCESSES = {  # both ends are Python's, which reads what it writes; NaN
     "training/model/optimizer_state.py",
     "training/control/collectives/json_values.py",
     "training/backends/all_reduce/member.py",
-    "training/backends/parameter_server/local_steps/learner.py",
+    "training/backends/parameter_server/local_steps/learner_rounds.py",
+    "training/backends/parameter_server/pod/exchange.py",
 }
 REFUSES_NAN = {
     "training/checkpoint/manifest.py",

@@ -88,6 +88,7 @@ class ScriptSetup:
     has_persistent_loader: bool = False
     backward_passes: bounds.LongCount = 1  # In one step.
     exchanges: bounds.LongCount = 1  # The backward passes of a step that end with an exchange of the gradients.
+    pod_senders: bounds.LongCount = 1  # The workers of its pod, if `reduceInPod` could combine their pushes.
 
 
 @dataclass(frozen=True)

@@ -158,6 +158,12 @@ TABLE = (
     ),
     Remedy(
         FindingCause.COMMUNICATION,
+        "Set parameterServer.reduceInPod, so that the {0.facts.script.pod_senders} workers of a pod push one gradient.",
+        lambda seen: seen.facts.script.pod_senders > 1 and not seen.loss.slowdown,
+        lambda seen: seen.cost * (1 - 1 / seen.facts.script.pod_senders),
+    ),
+    Remedy(
+        FindingCause.COMMUNICATION,
         "Do twice the work per exchange, with larger batches or more accumulation steps.",
         lambda seen: not (seen.facts.blind_spot or seen.loss.slowdown),
         lambda seen: seen.cost / 2,

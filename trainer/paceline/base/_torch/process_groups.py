@@ -97,7 +97,7 @@ def lazy_connections() -> Iterator[None]:
 
 def gloo_group(store: Any, rank: int, size: int, host: str, connect_timeout: timedelta, timeout: timedelta) -> Any:
     """Create a gloo group that listens on `host` and is not registered with torch.distributed."""
-    feature = "local steps with several processes per replica"
+    feature = "averaging gradients within a pod"
     options = compat.required(f"{C10D}:ProcessGroupGloo._Options", feature)()
     gloo: Any = dist.distributed_c10d.ProcessGroupGloo
     with compat.required_layout("ProcessGroupGloo", feature):

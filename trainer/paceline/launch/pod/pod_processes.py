@@ -26,8 +26,8 @@ class PodProcesses:
     """One attempt's processes. All methods run in the main thread, some of them inside signal handlers.
 
     If a process fails, the others are terminated. A process that stays stopped is killed if the training can recover
-    from that. With local steps, the processes form one learner: if one is lost, the others have nothing to save and are
-    killed.
+    from that. With local steps or `reduceInPod`, the processes form one learner: if one is lost, the others have
+    nothing to save and are killed.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:

@@ -8,6 +8,7 @@ from paceline.training.backends.base import TrainingBackend, WorkerContext
 from paceline.training.backends.native.backend import NativeBackend
 from paceline.training.backends.parameter_server.client.backend import ParameterServerBackend
 from paceline.training.backends.parameter_server.local_steps.backend import LocalStepsBackend
+from paceline.training.backends.parameter_server.pod.exchange import PodExchange
 from paceline.training.backends.sharded import setup
 from paceline.training.backends.sharded.backend import ShardedBackend
 from paceline.training.model.description import is_sharded
@@ -33,6 +34,8 @@ def connect(
         backend = AllReduceBackend(context, model, optimizer, total_steps, store)
     elif spec.knobs.local is not None:
         backend = LocalStepsBackend(context)
+    elif spec.reduces_in_pod:
+        backend = ParameterServerBackend(context, PodExchange)
     else:
         backend = ParameterServerBackend(context)
     backend.add(model, optimizer, total_steps)

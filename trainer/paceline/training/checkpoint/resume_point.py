@@ -105,6 +105,7 @@ def _adapt_to_world_size(restored: Restored, launch: Launch) -> None:
                 f"the checkpoint {restored.place} was saved with {restored.manifest.workers} workers, of which "
                 f"worker-{worker} has steps to replay, because a worker or a server was lost: resume with the same "
                 "number of replicas and processes per replica until the next checkpoint"
+                + (", and without parameterServer.reduceInPod" if launch.spec.reduces_in_pod else "")
             )
     if not together:
         restored.use_common_state(snapshot.merge(restored.worker_state, restored.manifest.workers))

@@ -21,5 +21,5 @@ class DataPolicy:
         return cls(
             saves_checkpoints=launch.spec.checkpoint is not None,
             pads_streams=knobs.waits_for_all and launch.world_size > 1,
-            splits_by_shards=knobs.learner == 1,
+            splits_by_shards=knobs.learner == 1 or knobs.waits_for_all,
         )

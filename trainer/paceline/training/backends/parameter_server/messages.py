@@ -9,6 +9,7 @@ from paceline.base.transport.messages import Hello, Message
 from paceline.training.checkpoint.storage import folder_probe
 from paceline.training.control.messages import ModelHello
 from paceline.training.model.embeddings import SeededTable
+from paceline_core.resource import LONGEST_SECONDS
 
 MAX_WEIGHT = 1e15  # The maximum number of samples behind one change.
 
@@ -28,6 +29,13 @@ class LaneReady(Message, frozen=True):
     restores: bool = False  # It will compare the untrained tensors of worker 0 with those of a checkpoint.
 
 
+class PodWorker(Message, frozen=True):
+    """One worker's part in the mean gradient that its pod pushes."""
+
+    early: Annotated[float, msgspec.Meta(ge=0, le=LONGEST_SECONDS)] = 0.0  # Seconds before the pod's last gradient.
+    not_finite: int | None = None  # As in `PushEnd`.
+
+
 class PushEnd(Message, frozen=True):
     """The payload of COMMIT: everything about a push except its tensors. Parameters are named by their index."""
 
@@ -44,6 +52,7 @@ class PushEnd(Message, frozen=True):
     touched: tuple[int, ...] = ()  # The untrained tensors that changed on a worker other than the lowest.
     late: bool = False  # The gradient was not sent, because it could only be rejected.
     final: bool = False  # It holds only changes that the script made after its last step.
+    pod: tuple[PodWorker, ...] = ()  # With `reduceInPod`, the workers behind the push, in rank order.
     # With local steps:
     weight: Annotated[float, msgspec.Meta(gt=0, le=MAX_WEIGHT)] = 1.0  # Its relative weight in the mean.
     local: Annotated[int, msgspec.Meta(ge=0)] = 0  # The number of steps in it.

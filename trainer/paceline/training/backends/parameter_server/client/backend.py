@@ -36,10 +36,11 @@ CHANGE_NOT_SAVED = (
 
 
 class ParameterServerBackend(ServerSession[Exchange]):
-    """A worker whose optimizers run on the servers."""
+    """A worker whose optimizers run on the servers, each through an instance of `exchange_class`."""
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, exchange_class: type[Exchange] = Exchange) -> None:
         super().__init__(context)
+        self._exchange_class = exchange_class
         self._lookups = PendingLookups(self.telemetry)
         self._unchecked_tables: list[dict[str, Embedding]] = []  # Of each model that was added since the last step.
         self._warnings = set[str]()
@@ -127,7 +128,11 @@ class ParameterServerBackend(ServerSession[Exchange]):
             )
             for table in tables.tables:
                 group.optimizer.state.pop(table.weight, None)  # Adagrad has created one.
-        return Exchange(
+        spec = self.launch.spec
+        has_tables = tables is not None or any(exchange.tables for exchange in self.exchanges)
+        could_reduce = not (spec.reduces_in_pod or has_tables or spec.conflict_with_reduce_in_pod())
+        self.telemetry.machine.set_up(pod_senders=spec.workers.processes if could_reduce else 1)
+        return self._exchange_class(
             self.launch,
             group,
             self.telemetry,

@@ -129,7 +129,7 @@ class Exchange:
             log.warning("gradients.encoding has no effect on the rows of embedding tables")
         elif gradients.encoding is not Encoding.FLOAT32 and all(p.dtype is not torch.float32 for p in self.parameters):
             log.warning("gradients.encoding has no effect on this optimizer, which has no float32 parameters")
-        self._targets = Targets(self.parameters)
+        self._targets = self._new_targets()
         self._connections = ServerConnections(self._plan, gradients.connections, self._connect)
         if tables:
             tables.sources = self._connections.first_lanes
@@ -150,7 +150,8 @@ class Exchange:
         self.update_seconds = 0.0  # The latest update on the slowest server, and the last step's pulls.
         self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
-        self.gradients = GradientBuckets(
+        is_merged = launch.spec.reduces_in_pod or (launch.world_size > 1 and launch.spec.knobs.quorum != 1)
+        self.gradients = self._new_buckets(
             self.parameters,
             group.signature,
             self._plan,
@@ -159,7 +160,7 @@ class Exchange:
             gradients.overlap,
             gradients.on_non_finite.checks_gradients,
             self._is_late,
-            is_merged=launch.world_size > 1 and launch.spec.knobs.quorum != 1,
+            is_merged,
         )
         self._state = LocalOptimizerState(group.optimizer, self.parameters)
         self._join()
@@ -228,6 +229,7 @@ class Exchange:
             partial=local.partial,
             last=local.last,
         )
+        payload = self._combine(payload, untrained)
         began = time.perf_counter()
         packed = self.untrained.pack(untrained) if is_lowest else {}
         if not self._is_watched:  # Copy them, because the script may continue before they are sent.
@@ -241,7 +243,7 @@ class Exchange:
 
     def take(self, push: PendingPush) -> LastStep:
         """Wait for the answers to a push, and install the parameters."""
-        found = answers(push.commits)
+        found = self._answers(push.commits)
         self._charge(push.began, found)
         self._find_slowest_server(found)
         if found[0].outcome.reason == NONFINITE:
@@ -283,7 +285,7 @@ class Exchange:
         self._is_early = False
         self.gradients.set_replaying(self.skips_step)
         self._state.drop()
-        found = self._commit(self._header(FrameKind.JOIN, step=self.number), None, {})
+        found = self._fetch(self.number, {})
         self._install(found, joining=True)
         self._watcher.compare_whole(found[0].outcome.watched)  # Like the other workers, which have seen these change.
         self._watcher.reset()
@@ -328,13 +330,35 @@ class Exchange:
                 has_state=self._state.is_loaded,
                 final=True,
             )
-            self._commit(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained))
+            answers(self._send_commits(self._header(FrameKind.COMMIT), payload, self.untrained.pack(untrained)))
         self._connections.close()
 
     @property
     def traffic(self) -> tuple[int, int]:
         """Return the payload bytes sent and received since the start or the last reconnect."""
         return self._connections.traffic
+
+    # PodExchange extends the next five methods, and those that send.
+
+    def _new_targets(self) -> Targets:
+        return Targets(self.parameters)
+
+    def _new_buckets(self, *arguments: Any) -> GradientBuckets:
+        return GradientBuckets(*arguments)
+
+    def _combine(self, payload: PushEnd, untrained: Sequence[int]) -> PushEnd:
+        """Return the payload to commit, given this worker's own and the untrained tensors that it has changed."""
+        del untrained
+        return payload
+
+    def _answers(self, commits: Sequence[Commit]) -> list[PushAnswer]:
+        return answers(commits)
+
+    def _install_tensors(self, found: Sequence[PushAnswer]) -> None:
+        for answer in found:
+            if answer.untrained is not None:
+                self.untrained.install(answer.untrained)
+        self._targets.finish()
 
     def _start_comparison(self, known: Changed | None) -> Callable[[], Changed]:
         return self._watcher.start_comparison() if known is None else lambda: known
@@ -352,7 +376,7 @@ class Exchange:
     def _join(self) -> None:
         self._targets.load()
         untrained = self.untrained.everything() if self.launch.ordinal == 0 else {}
-        self._install(self._commit(self._header(FrameKind.JOIN, step=0), None, untrained), joining=True)
+        self._install(self._fetch(0, untrained), joining=True)
         if self.tables:
             self.tables.drop_initial_rows()
 
@@ -433,8 +457,9 @@ class Exchange:
     ) -> None:
         self._connections.push(shard, self._header(kind, bucket=bucket), pieces, transfers)
 
-    def _commit(self, header: Header, payload: PushEnd | None, untrained: dict[int, memoryview]) -> list[PushAnswer]:
-        return answers(self._send_commits(header, payload, untrained))
+    def _fetch(self, step: int, untrained: dict[int, memoryview]) -> list[PushAnswer]:
+        """Request the current parameters, as a worker that has made `step` steps, and wait for them."""
+        return self._answers(self._send_commits(self._header(FrameKind.JOIN, step=step), None, untrained))
 
     def _send_commits(
         self,
@@ -479,10 +504,7 @@ class Exchange:
             )
 
     def _install(self, found: Sequence[PushAnswer], joining: bool = False) -> None:
-        for answer in found:
-            if answer.untrained is not None:
-                self.untrained.install(answer.untrained)
-        self._targets.finish()
+        self._install_tensors(found)
         self.version = found[0].version
         if self.tables:
             self.tables.set_version(self.version, keeps_prefetched=found[0].accepted and not joining)

@@ -151,7 +151,7 @@ class GradientBuckets:
             slices = self._slices(self._buckets[key])
             self._examine(key, slices)
             if not late:
-                self._send(*key, self._pieces(self._buckets[key], slices), self._device.transfers)
+                self._release(key, slices)
         on_host = [parameter for parameter in self._not_finite.values() if parameter is not None]
         not_finite = min(on_host + checked.not_finite, default=None)
         self._steps += 1
@@ -199,12 +199,17 @@ class GradientBuckets:
         slices = self._slices(bucket)
         is_on_device = not all(map(_is_on_host, gradients)) and self._device.remember(self._members[key])
         own = not is_on_device and self._flat.keys().isdisjoint(self._members[key])  # The pieces are their own memory.
-        pieces = self._pieces(bucket, slices) if own or self.overlap else []
-        self._stamps[key] = Stamp(gradients, pieces if own else None)
+        pieces = self._pieces(bucket, slices) if own else None
+        self._stamps[key] = Stamp(gradients, pieces)
         if self.overlap:
             self._sent.add(key)
             self._examine(key, slices)
-            self._send(*key, pieces, self._device.transfers)
+            self._release(key, slices, pieces)
+
+    def _release(self, key: BucketKey, slices: list[Flat | None], pieces: list[memoryview] | None = None) -> None:
+        """Send a bucket of this worker's gradients. `pieces` are its bytes, if the caller has them already."""
+        pieces = pieces or self._pieces(self._buckets[key], slices)
+        self._send(*key, pieces, self._device.transfers)
 
     def _examine(self, key: BucketKey, slices: list[Flat | None]) -> None:
         """Check that a bucket is finite. This is done before sending, which would compete for the GIL."""

@@ -42,6 +42,11 @@ def find_tables(model: torch.nn.Module, optimizer: torch.optim.Optimizer, spec: 
             f"{next(iter(tables))} would be a table on the servers, which replication does not cover; remove "
             f"spec.{SERVERS_FIELD}.replication, so that a lost server resumes from the newest checkpoint"
         )
+    if tables and spec.reduces_in_pod:
+        raise UsageError(
+            f"{next(iter(tables))} would be a table on the servers, whose rows each worker pulls and pushes itself; "
+            f"remove spec.{SERVERS_FIELD}.reduceInPod, or create the embedding without sparse=True"
+        )
     _refuse_ties(model, tables)
     _check_optimizer(optimizer, {module.weight: name for name, module in reversed(tables.items())})
     return tables

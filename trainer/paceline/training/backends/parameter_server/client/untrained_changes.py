@@ -47,6 +47,11 @@ class UntrainedChanges:
         indexed = enumerate(self.current())
         self._left_out |= {number for number, tensor in indexed if tensor is not None and tensor in trained}
 
+    def tracked(self, numbers: Iterable[int]) -> list[torch.Tensor]:
+        """Return these tensors, without those that are gone or that another optimizer trains."""
+        tensors = self.current()
+        return [tensor for n in numbers if n not in self._left_out and (tensor := tensors[n]) is not None]
+
     def everything(self) -> dict[int, memoryview]:
         """Return the bytes of all tensors."""
         return self.pack(range(len(self._slots)))

@@ -11,8 +11,9 @@ from paceline.base.terminal import script_warnings
 from paceline.training.backends.parameter_server.client.exchange import ModelAndOptimizer
 from paceline.training.backends.parameter_server.client.session import ServerSession
 from paceline.training.backends.parameter_server.local_steps.exchange import LocalExchange, merging_optimizer
-from paceline.training.backends.parameter_server.local_steps.learner import Learner, LearnerGradients
+from paceline.training.backends.parameter_server.local_steps.learner_rounds import LearnerGradients
 from paceline.training.backends.parameter_server.local_steps.rounds import WorkerRounds
+from paceline.training.backends.parameter_server.pod.learner import Learner
 from paceline.training.model.description import refuse_modules
 from paceline_core.errors import UsageError
 

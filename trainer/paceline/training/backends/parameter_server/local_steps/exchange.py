@@ -32,7 +32,8 @@ from paceline.training.backends.parameter_server.client.exchange import (
 )
 from paceline.training.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.training.backends.parameter_server.client.untrained_changes import TensorSlot, UntrainedChanges, slot_of
-from paceline.training.backends.parameter_server.local_steps.learner import Learner, LearnerExchange, LearnerGradients
+from paceline.training.backends.parameter_server.local_steps.learner_rounds import LearnerExchange, LearnerGradients
+from paceline.training.backends.parameter_server.pod.learner import Learner
 from paceline.training.control.own_process import OwnProcess
 from paceline.training.model import codec
 from paceline.training.model.signature import TRAINABLE

@@ -322,8 +322,11 @@ class Lane:
             raise ProtocolError("bad_payload", "the COMMIT is marked late, but this strategy accepts late gradients")
         is_known = all(0 <= index < len(signature.parameters) for index in (*end.absent, *end.changed, *end.certain))
         is_known = is_known and all(0 <= index < len(signature.tables) for index in end.changed_tables)
-        if not is_known or not (end.not_finite is None or 0 <= end.not_finite < len(signature.trained)):
+        not_finite = [end.not_finite, *(worker.not_finite for worker in end.pod)]
+        if not is_known or not all(index is None or 0 <= index < len(signature.trained) for index in not_finite):
             raise ProtocolError("bad_payload", "the COMMIT names unknown parameters")
+        if end.pod and range(self.worker, self.worker + len(end.pod)) != self._knobs.learner_ranks(self.worker):
+            raise ProtocolError("bad_payload", "the COMMIT does not list the workers of its pod")
         if header.step == 0:
             raise ProtocolError("bad_step", "steps are counted from 1")
 
@@ -351,6 +354,7 @@ def _push(header: Header, end: PushEnd, incoming: IncomingPush) -> Push:
         partial=end.partial,
         last=end.last,
         late=end.late,
+        pod=end.pod,
         rows=incoming.rows,
         changed_tables=frozenset(end.changed_tables),
         changed_rows=list(incoming.changed_rows.values()),

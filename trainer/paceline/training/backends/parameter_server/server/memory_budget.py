@@ -73,13 +73,14 @@ def host_need(spec: TrainingSpec, signatures: Sequence[Signature], on_device: bo
     """Return the need for host memory. With a device, the optimizer's state is on the host only in a checkpoint."""
     weights, state = _sizes(signatures)
     untrained = sum(info.nbytes for signature in signatures for info in signature.untrained)
-    certain = weights * (1 + len(spec.knobs.members(spec.world_size)))
+    members = len(spec.knobs.members(spec.world_size))
+    certain = weights * (1 + members)
     own_state = 0 if on_device else state
     sharded = certain + own_state
     if spec.knobs.local is not None and spec.knobs.quorum is not None:  # The float32 sum of the late changes.
         sharded += 4 * sum(info.numel for signature in signatures for info in signature.parameters)
-    if spec.gradients.encoding is not Encoding.FLOAT32:  # A copy of the parameters that each worker has.
-        sharded += weights * spec.world_size
+    if spec.gradients.encoding is not Encoding.FLOAT32:  # A copy of the parameters that each member has.
+        sharded += weights * members
     if spec.replicated:  # The replica's weights and two pending updates.
         sharded += 3 * weights + own_state
     if spec.checkpoint is not None:  # The copy that is being written.

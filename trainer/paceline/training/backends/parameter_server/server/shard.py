@@ -21,6 +21,7 @@ import torch
 
 from paceline.base._torch.device import has_streams, host_buffer, host_buffers
 from paceline.base._torch.tensors import multiply_each
+from paceline.training.backends.parameter_server.messages import PodWorker
 from paceline.training.backends.parameter_server.row_codec import RowPush
 from paceline.training.backends.parameter_server.server.bucket_pool import BucketPool
 from paceline.training.backends.parameter_server.server.resources import CPU
@@ -58,6 +59,7 @@ class Push:
     rows: RowPush | None = None  # The gradients of embedding tables.
     changed_tables: frozenset[int] = frozenset()  # Tables that the script has changed.
     changed_rows: Sequence[RowPush] = ()  # Their new rows, from the lowest worker.
+    pod: Sequence[PodWorker] = ()  # The workers whose mean this is, if their pod has averaged their gradients.
     arrived: float = field(default_factory=time.monotonic)
 
     @property

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
+from paceline.training.backends.parameter_server.messages import PodWorker
 from paceline.training.backends.parameter_server.server.executor import Executor
 from paceline.training.control.plane import ControlPlane
 from paceline_core.errors import NotFinite
@@ -35,7 +36,8 @@ class UpdateCounter:
             elif isinstance(action, Postpone):
                 self._count_merged(group, action.version, {action.worker: action.delay}, {action.worker: action.step})
             elif isinstance(action, Reject):
-                self._statistics.rejected(action.worker, action.reason, action.delay)
+                for worker in self._workers_behind(group, action.worker):
+                    self._statistics.rejected(worker, action.reason, action.delay)
                 self._count_not_finite(group, {action.worker: action.step})
 
     def _count_applied(self, group: int, action: Apply, arrivals: Mapping[int, float]) -> None:
@@ -48,13 +50,25 @@ class UpdateCounter:
             self._count_merged(group, action.version, delays, steps)
             return
         self._count_not_finite(group, steps)
+        pods = {sender: self._workers_behind(group, sender) for sender in delays}
+        delays = {worker: delays[sender] for sender, pod in pods.items() for worker in pod}
         if not all(applicable):
             self._statistics.skipped()
             for worker, delay in delays.items():
                 self._statistics.rejected(worker, NONFINITE, delay)
             return
-        times = {worker: arrivals[worker] for worker in delays} if self._knobs.measures_lag else None
+        times = None
+        if self._knobs.measures_lag:
+            # A worker that waited for others in its pod counts as having arrived that much earlier.
+            times = {rank: arrivals[sender] - part.early for sender in pods for rank, part in pods[sender].items()}
         self._statistics.applied(action.version + self._versions_beside(group), delays, times)
+
+    def _workers_behind(self, group: int, sender: int) -> dict[int, PodWorker]:
+        """Return the workers whose gradients are in a pending push, by rank: those of its pod, or only the sender."""
+        push = self._executors[group].pushes.get(sender)
+        if push is not None and push.pod:
+            return dict(enumerate(push.pod, sender))
+        return {sender: PodWorker(not_finite=push.not_finite if push else None)}
 
     def _count_merged(self, group: int, version: int, delays: Mapping[int, int], steps: Mapping[int, int]) -> None:
         """Count local-step pushes one by one. A non-finite push is rejected without affecting the others."""
@@ -75,10 +89,11 @@ class UpdateCounter:
         executor = self._executors[group]
         names = executor.shard.signature.trained
         reports: dict[int, tuple[int, str | None]] = {}
-        for worker, step in steps.items():
-            push = executor.pushes.get(worker)
+        for sender, step in steps.items():
+            push = executor.pushes.get(sender)
             if push is not None and push.step == step and not push.found_inf:
-                reports[worker] = step, None if push.not_finite is None else names[push.not_finite].name
+                for worker, part in self._workers_behind(group, sender).items():
+                    reports[worker] = step, None if part.not_finite is None else names[part.not_finite].name
         for worker, refusal in self._plane.judge_gradients(group, reports).items():
             self._membership.refuse(worker, self._membership.incarnation(worker), refusal)
         try:

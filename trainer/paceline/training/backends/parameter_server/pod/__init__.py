@@ -1,0 +1,1 @@
+"""The workers of one pod as a single client of the parameter servers."""
