@@ -41,6 +41,7 @@ class Case:
     # Positions count from the start of the last stage, or back from its end. They favor the ends of epochs.
     position: int = choice(1, 1, -1, -1, 0, 3, 4, 4, 6, 8, *range(-14, 12))
     checkpoint_every: int = choice(1, 2, 3, 4, 5)
+    reduces_in_pod: bool = choice(False, False, True)  # With servers, both workers share a pod, and push one gradient.
 
     @classmethod
     def drawn(cls, seed):

@@ -11,7 +11,8 @@ from tests.support.seeds import chosen_seed, is_sweep
 
 pytestmark = pytest.mark.slow
 SCRIPTS = int(os.environ.get("PACELINE_SCRIPTS", 300 if is_sweep() else 0))
-IN_CI = (0, 2, 5, 9, 12, 18)  # With the default seed, these have every fault, both topologies and every later stage.
+# With the default seed, these have every fault, both topologies, `reduceInPod` and every later stage.
+IN_CI = (0, 1, 2, 5, 9, 12, 18)
 SHRINKS = os.environ.get("PACELINE_SHRINK") != "0"
 
 

@@ -74,7 +74,9 @@ def _run(case, folder, last_step, *options, is_armed=False):
     # A save is skipped while another is being written, so only the first is certain.
     every = case.fault_step if case.fault in ("resume", "longer") else case.checkpoint_every
     checkpoint = {"everySteps": every * (1 + case.critic), "keep": 50}
-    manifest = runs.manifest(["python", "train.py", str(last_step)], case.topology, checkpoint=checkpoint)
+    is_one_pod = case.reduces_in_pod and case.topology != "AllReduce"
+    pod = {"workers": 1, "processes": 2, "parameterServer": {"reduceInPod": True}} if is_one_pod else {}
+    manifest = runs.manifest(["python", "train.py", str(last_step)], case.topology, checkpoint=checkpoint, **pod)
     command = runs.command(runs.write(folder, case.source(), manifest), folder / "run", *options)
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     done = subprocess.run(command, cwd=folder, env=runs.environment(), timeout=runs.LONGEST_SECONDS, **pipes)

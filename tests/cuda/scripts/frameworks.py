@@ -17,6 +17,13 @@ torch.manual_seed(0)
 rows = [{"input_ids": row, "labels": row} for row in torch.randint(32, (STEPS * 4, 8))]
 config = transformers.GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
 config.use_cache = False
+TRAINER_SETTINGS = {
+    "per_device_train_batch_size": 2,
+    "optim": "adamw_torch_fused" if "fused" in WORDS else "adamw_torch",
+}
+if "one_or_four" in WORDS:  # One plain process makes the same steps as four workers, apart from rounding.
+    config.attn_pdrop = config.embd_pdrop = config.resid_pdrop = 0.0
+    TRAINER_SETTINGS = {"per_device_train_batch_size": 4 if IS_PLAIN else 1, "optim": "sgd"}
 network = transformers.GPT2LMHeadModel(config)
 calls = itertools.count()
 
@@ -34,14 +41,13 @@ def with_trainer():
         from paceline.integrations.transformers import Trainer
     arguments = transformers.TrainingArguments(
         "out",
-        per_device_train_batch_size=2,
         max_steps=STEPS,
         learning_rate=0.01,
         max_grad_norm=MAX_NORM,
-        optim="adamw_torch_fused" if "fused" in WORDS else "adamw_torch",
         disable_tqdm=True,
         fp16=PRECISION == "fp16",
         bf16=PRECISION == "bf16",
+        **TRAINER_SETTINGS,
         **({"fsdp": True, "fsdp_config": {"version": 2}} if "fsdp" in WORDS else {}),
     )
     Trainer(model=network, args=arguments, train_dataset=rows).train()

@@ -21,6 +21,7 @@ if not IS_PLAIN:
 
 STEPS = 24
 GLOBAL_BATCH = 12
+PASSES = 3 if "accumulate" in WORDS else 1  # Backward passes in a step.
 IS_SHARDED = bool(WORDS & {"fsdp", "tp"})
 
 
@@ -74,9 +75,11 @@ def train():
             time.sleep(600 if "hang" in WORDS else 0)
             assert "raise" not in WORDS, "the script's own error"
         optimizer.zero_grad()
-        with torch.autocast("cuda", enabled="fp16" in WORDS):
-            loss = nn.functional.cross_entropy(model(x.cuda(non_blocking=True)), y.cuda(non_blocking=True))
-        scaler.scale(loss).backward()
+        for inputs, targets in zip(x.chunk(PASSES), y.chunk(PASSES), strict=True):
+            with torch.autocast("cuda", enabled="fp16" in WORDS):
+                outputs = model(inputs.cuda(non_blocking=True))
+                loss = nn.functional.cross_entropy(outputs, targets.cuda(non_blocking=True)) / PASSES
+            scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
         if "clip" in WORDS:
             nn.utils.clip_grad_norm_(module.parameters(), 0.1)
