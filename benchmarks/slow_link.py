@@ -1,4 +1,4 @@
-"""Step rate of ResNet-50's shapes when each process has a 1 Gbit/s link in its own network namespace."""
+"""Step rate of ResNet-50's shapes when each process, or each pod, has a 1 Gbit/s link in its own network namespace."""
 
 import os
 import statistics
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from benchmarks.networks import switched
 from benchmarks.shaped_models import PROFILES
-from benchmarks.step_runs import System, Workload, started
+from benchmarks.step_runs import Run, System, Workload, started
 
 REPEATS = 3
 STEPS = 2
@@ -20,6 +20,10 @@ SYSTEMS = {
     "server, TLS": [System("paceline", "ParameterServer", tls=True, encoding=encoding) for encoding in ENCODINGS],
     "server, bare sockets": [System("bare", "ParameterServer")],
 }
+PODS = Workload("ResNet-50", workers=8, workers_per_pod=4, servers=2)
+POD_RATES = (BITS_PER_SECOND, BITS_PER_SECOND / 4)  # On a small machine, the CPUs limit the faster link.
+REDUCED = System("paceline", "ParameterServer", tls=True, reduces_in_pod=True)
+POD_BASELINES = {"Synchronous": System("paceline", "ParameterServer", tls=True), "DDP": System("ddp")}
 
 
 def allowed_seconds(topology: str) -> float:
@@ -34,10 +38,52 @@ def allowed_seconds(topology: str) -> float:
 
 
 def rows() -> Iterator[str]:
-    """Yield the table."""
+    """Yield the tables."""
     if os.geteuid():
         yield "skipped: network namespaces need root"
         return
+    yield from encoding_rows()
+    yield ""
+    yield from pod_rows()
+
+
+def pod_rows() -> Iterator[str]:
+    """Yield the table for pods whose workers share a link. `reduceInPod` takes turns with one baseline after another.
+
+    Two of these trainings need 13 GiB of memory together.
+    """
+    yield "| link, Mbit/s | system | step, ms | on a pod's link, MB | largest worker, MiB | CPU per step, ms |"
+    yield "|---|---|---|---|---|---|"
+    for rate in POD_RATES:
+        with switched(PODS.servers + PODS.pods, rate) as hosts, started(REDUCED, PODS, hosts) as reduced:
+            for name, system in POD_BASELINES.items():
+                with started(system, PODS, hosts) as baseline:
+                    runs = {name: baseline, f"reduceInPod beside {name}": reduced}
+                    turns = [[_turn(run, hosts[-1].interface) for run in runs.values()] for _ in range(REPEATS)]
+                    for (label, run), own in zip(runs.items(), zip(*turns, strict=True), strict=True):
+                        seconds, nbytes, cpu_seconds = map(statistics.median, zip(*own, strict=True))
+                        usage = run.usage("worker")
+                        assert usage is not None, "every system has workers"
+                        yield (
+                            f"| {rate / 1e6:.0f} | {label} | {1e3 * seconds:.0f} | {nbytes / 1e6:.0f} | "
+                            f"{usage.peak_bytes >> 20} | {1e3 * cpu_seconds:.0f} |"
+                        )
+
+
+def _turn(run: Run, interface: str) -> tuple[float, float, float]:
+    """Make a turn, and return a step's seconds, its bytes on the first pod's link, and all processes' CPU seconds."""
+
+    def counters() -> tuple[float, float]:
+        return run.link_bytes("worker-0", interface), run.cpu_seconds("worker") + run.cpu_seconds("server")
+
+    before = counters()
+    seconds = run.turn(STEPS)
+    nbytes, cpu_seconds = ((now - earlier) / STEPS for now, earlier in zip(counters(), before, strict=True))
+    return seconds, nbytes, cpu_seconds
+
+
+def encoding_rows() -> Iterator[str]:
+    """Yield the table of the encodings, with a link for each process."""
     yield "| system | encoding | step, ms | of the rate that the link allows | of Float32 |"
     yield "|---|---|---|---|---|"
     with switched(1 + WORKLOAD.workers, BITS_PER_SECOND) as hosts:

@@ -19,7 +19,7 @@ import psutil
 
 from benchmarks.networks import Host
 from benchmarks.runs import environment
-from paceline_core.lifecycle.launch import Launch, replicas
+from paceline_core.lifecycle.launch import Launch, Role, replicas
 from paceline_core.spec import TrainingSpec
 from paceline_credentials import files as credential_files
 
@@ -37,17 +37,25 @@ class System:
     recovers: bool = False
     encoding: str = "Float32"
     on_non_finite: str = "Skip"
+    reduces_in_pod: bool = False
     only_tcp: bool = False  # For RPC, which otherwise uses shared memory.
     source: str | None = None  # The `trainer` folder of another checkout, to run instead of this one.
 
 
 @dataclass(frozen=True)
 class Workload:
-    """A model of `shaped_models`, its optimizer and the number of workers."""
+    """A model of `shaped_models`, its optimizer, and the numbers of processes."""
 
     model: str
     optimizer: str = "SGD"
     workers: int = 2
+    workers_per_pod: int = 1
+    servers: int = 1  # Only Paceline's parameter servers can be several.
+
+    @property
+    def pods(self) -> int:
+        """Return the number of worker pods."""
+        return self.workers // self.workers_per_pod
 
 
 @dataclass(frozen=True)
@@ -105,6 +113,11 @@ class Run:
         """Return the CPU time that all processes of a role have used in the turns that count."""
         return sum(seconds for name, seconds in self._cpu_seconds.items() if name.startswith(role))
 
+    def link_bytes(self, name: str, interface: str) -> int:
+        """Return the bytes that an interface in a process's network namespace has received and sent."""
+        counters = Path(f"/proc/{self._processes[name].pid}/net/dev").read_text().split(f"{interface}:")[1].split()
+        return int(counters[0]) + int(counters[8])
+
     def keep_busy(self, steps: int, seconds: float) -> None:
         """Print the process ids for a profiler, then make turns for some time and print what each has cost."""
         print(", ".join(f"{name}: pid {process.pid}" for name, process in self._processes.items()), flush=True)
@@ -140,8 +153,8 @@ class Run:
 
 @contextmanager
 def started(system: System, workload: Workload, hosts: Sequence[Host] = ()) -> Iterator[Run]:
-    """Start a training and warm it up. `hosts` are those of the server and then of each worker."""
-    hosts = hosts or [Host()] * (1 + workload.workers)
+    """Start a training and warm it up. `hosts` are those of each server and then of each worker pod."""
+    hosts = hosts or [Host()] * (workload.servers + workload.pods)
     with running(lambda folder: _commands(system, workload, hosts, folder), workload.workers) as run:
         run.turn(WARM_UP_STEPS, counts=False)
         yield run
@@ -180,39 +193,47 @@ def by_turns(run: Run, baseline: Run, turns: int, steps: int) -> tuple[float, li
 
 
 def _commands(system: System, workload: Workload, hosts: Sequence[Host], folder: Path) -> Iterator[Process]:
-    """Yield the server, if there is one, and the workers."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        server = f"{hosts[0].address}:{free.getsockname()[1]}"
-    settings = asdict(system) | asdict(workload) | {"folder": str(folder), "server": server}
+    """Yield the servers, if there are any, and the workers."""
+    with ExitStack() as stack:
+        free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(workload.servers)]
+        servers = [f"{host.address}:{each.getsockname()[1]}" for host, each in zip(hosts, free, strict=False)]
+    settings = asdict(system) | asdict(workload) | {"folder": str(folder), "server": servers[0]}
 
     def arguments(rank: int | None) -> list[str]:
         return ["-m", "benchmarks.step_process", json.dumps(settings | {"rank": rank})]
 
-    variables: list[dict[str, str]] = [{}] * len(hosts)
+    variables: list[dict[str, str]] = [{}] * workload.workers
     if system.library == "paceline":
         source = {"PYTHONPATH": system.source} if system.source else {}
-        variables = [launch.to_environment() | source for launch in _launches(system, workload, server, folder)]
-        yield Process("server", ["-m", "paceline.server"], variables[0], hosts[0])
+        variables = [launch.to_environment() | source for launch in _launches(system, workload, servers, folder)]
+        for number, own in enumerate(variables[: -workload.workers]):
+            yield Process(f"server-{number}" if number else "server", ["-m", "paceline.server"], own, hosts[number])
     elif system.library != "ddp":
         yield Process("server", arguments(None), {}, hosts[0])
-    for rank in range(workload.workers):
-        yield Process(f"worker-{rank}", arguments(rank), variables[1 + rank], hosts[1 + rank])
+    for rank, own in enumerate(variables[-workload.workers :]):
+        host = hosts[workload.servers + rank // workload.workers_per_pod]
+        yield Process(f"worker-{rank}", arguments(rank), own, host)
 
 
-def _launches(system: System, workload: Workload, server: str, folder: Path) -> Iterator[Launch]:
+def _launches(system: System, workload: Workload, servers: Sequence[str], folder: Path) -> Iterator[Launch]:
     container = {"name": "trainer", "command": ["python"]}
     fields: dict[str, Any] = {
         "topology": system.topology,
-        "workers": {"replicas": workload.workers, "template": {"spec": {"containers": [container]}}},
+        "workers": {"replicas": workload.pods, "template": {"spec": {"containers": [container]}}},
         "security": {"transport": "TLS" if system.tls else "Insecure"},
         "gradients": {"encoding": system.encoding, "onNonFinite": system.on_non_finite},
         "checkpoint": {"everySeconds": 3600} if system.recovers else None,
     }
+    if workload.workers_per_pod > 1:
+        fields["workers"]["processesPerReplica"] = workload.workers_per_pod
+    if system.topology == "ParameterServer":
+        fields["parameterServer"] = {"replicas": workload.servers, "reduceInPod": system.reduces_in_pod}
     spec = TrainingSpec.model_validate(fields)
     names = [f"{role}-{ordinal}" for role, ordinal in replicas(spec)]
-    credential_files.write(folder / "tls", "bench", names[:1], workload.workers)
+    credential_files.write(folder / "tls", "bench", names[: -workload.workers], workload.workers)
     identity = uuid.uuid4().hex
     for (role, ordinal), name in zip(replicas(spec), names, strict=True):
         tls = str(folder / "tls" / name) if system.tls else None
-        more = {"listen": server, "tls": tls, "replaced": system.recovers, "output": str(folder)}
-        yield Launch(role, ordinal, "bench", identity, spec, (server,), **more)
+        listen = servers[0 if role is Role.WORKER else ordinal]
+        more = {"listen": listen, "tls": tls, "replaced": system.recovers, "output": str(folder)}
+        yield Launch(role, ordinal, "bench", identity, spec, tuple(servers), **more)
