@@ -182,7 +182,7 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.sweep_except("grad scaler")
+@pytest.mark.sweep
 def test_script_has_the_result_that_it_has_without_the_option(run: Run, tmp_path: Path, variant: str) -> None:
     script = edited(LOOP, VARIANTS[variant])
     models = []
