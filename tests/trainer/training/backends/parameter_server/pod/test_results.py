@@ -153,7 +153,7 @@ for step, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(data, 7
     loss = (model(x) - x[:, :1]).square().mean()
     loss.backward()
     optimizer.step()
-save_file(model.state_dict(), f"rank-{rank}.safetensors")
+save_file({name: each.contiguous() for name, each in model.state_dict().items()}, f"rank-{rank}.safetensors")
 with open(f"{os.environ['PACELINE_OUTPUT']}/bytes-{rank}", "w") as file:
     print(sum(training().trainer.exchanges[0].traffic) - joining, file=file)
 """
@@ -168,6 +168,7 @@ VARIANTS = {
     "accumulation without no_sync": {
         STEP: "    loss.backward()\n    model(x).mean().backward()\n    optimizer.step()\n"
     },
+    "transposed weights": {"optimizer = torch": "model[3].weight.data = model[3].weight.data.t()\noptimizer = torch"},
     "clamped weights": {STEP: STEP + "    model[0].weight.data.clamp_(-0.2, 0.2)\n"},
     "two optimizers": {
         "model.parameters(), lr": "model[:2].parameters(), lr",
@@ -202,6 +203,36 @@ def test_rounded_training_stays_close_to_the_exact_one(run: Run, variant: str) -
     rounded = run(script if is_half else LOOP, **pods(gradients={} if is_half else {"encoding": variant}))
     torch.testing.assert_close(final_weights(rounded), final_weights(exact), rtol=0.02, atol=0.01)
     assert moved_bytes(rounded) < moved_bytes(exact) * (0.51 if is_half else 0.3)
+
+
+BREAKS_ONCE = """
+from paceline.training.backends.parameter_server.client.shard_connection import ShardConnection
+from paceline_core.errors import PeerLost
+import time
+is_armed = True
+def receive(connection, channel, bucket, original=ShardConnection._receive):
+    global is_armed
+    if is_armed and step == 5 and bucket.index == connection.buckets[-1]:
+        is_armed = False
+        time.sleep(0.5)  # The earlier buckets are passed on meanwhile.
+        raise PeerLost("the connection broke")
+    original(connection, channel, bucket)
+ShardConnection._receive = receive
+"""
+
+
+@pytest.mark.sweep
+def test_pod_keeps_equal_weights_if_a_connection_breaks_during_a_reply(run: Run, tmp_path: Path) -> None:
+    """The repeated reply is exact, so it differs from the encoded buckets that the leader has already passed on."""
+    script = (
+        edited(LOOP, {LOOP_STARTS: LOOP_STARTS + BREAKS_ONCE, "7)), 8)": "7)), 6)"})
+        + "assert is_armed == (rank == 1)\n"
+    )
+    outcome = run(script, **pods(workers=1, gradients={"encoding": "Int8", "bucketMib": 0.01}))
+    assert outcome.code == 0, outcome.output
+    assert outcome.result["restarts"] == []
+    models = [load_file(tmp_path / f"rank-{rank}.safetensors") for rank in range(2)]
+    torch.testing.assert_close(*models, rtol=0, atol=0)
 
 
 def moved_bytes(outcome: Outcome) -> int:

@@ -46,6 +46,13 @@ class Targets:
             end = cut.offset + target.numel() * target.element_size()
             target.copy_(received[cut.offset : end].view(target.dtype))
 
+    def received(self, bucket: Bucket) -> None:
+        """Handle a bucket of a reply that is now in its targets. A connection's thread calls this."""
+
+    def are_direct(self) -> bool:
+        """Return True if all parameters are received in their own memory."""
+        return all(map(_direct, self._parameters))
+
     def load(self) -> None:
         """Update the staging copies before they are sent."""
         self._copy(to_host=True)

@@ -272,6 +272,7 @@ class ShardConnection:
         untrained = self._untrained(channel) if self.carries_untrained else None
         for index in self.buckets:
             self._receive(channel, self.shard.buckets[index])
+            self._targets.received(self.shard.buckets[index])
         done = time.perf_counter()
         self.bytes_sent = channel.sent
         self.bytes_received = channel.received

@@ -19,11 +19,11 @@ from paceline.base.transport.messages import Message
 from paceline.training._torch.grad_scaler import report_overflow
 from paceline.training._torch.tensor_watcher import Changed
 from paceline.training.backends.parameter_server.client.exchange import SHOWN, Exchange, ModelAndOptimizer
-from paceline.training.backends.parameter_server.client.parameter_targets import Targets
 from paceline.training.backends.parameter_server.client.shard_connection import Commit, PushAnswer, answers
 from paceline.training.backends.parameter_server.messages import PodWorker, PushEnd, PushOutcome
+from paceline.training.backends.parameter_server.pod.arrivals import ArrivingTargets
 from paceline.training.backends.parameter_server.pod.buckets import PodBuckets
-from paceline.training.backends.parameter_server.pod.learner import Learner
+from paceline.training.backends.parameter_server.pod.learner import Learner, batches
 from paceline.training.model.description import local_parameters
 from paceline.training.model.signature import Signature
 from paceline_core.errors import ModelMismatch, UsageError
@@ -57,18 +57,21 @@ class _Answers(Message, frozen=True):
 
     answers: list[tuple[bool, int, PushOutcome, tuple[float, float, float]]]
     untrained: list[int]
+    has_relayed: bool  # The other processes already have the parameters.
 
 
 class PodExchange(Exchange):
     """One optimizer group's exchange in one process of a pod. The other arguments are those of the base class."""
 
     gradients: PodBuckets
+    _targets: ArrivingTargets
 
     def __init__(self, launch: Launch, group: ModelAndOptimizer, *arguments: Any, **keywords: Any) -> None:
         self._learner = Learner(launch, group.model, local_parameters(group.optimizer), group.number)
         _check_same_model(self._learner, launch.ordinal, group.signature)
         self._outdated_untrained: set[int] = set()  # The untrained tensors in which the processes may differ.
         self._is_ignored = False  # This worker's script has changed parameters, which only a leader's can.
+        self._has_relayed = False
         super().__init__(launch, group, *arguments, **keywords)
 
     def leave(self, changed: Changed | None = None) -> None:
@@ -77,8 +80,8 @@ class PodExchange(Exchange):
         super().leave(changed)
         self._learner.close()
 
-    def _new_targets(self) -> Targets:
-        return Targets(self.parameters if self._learner.is_leader else ())
+    def _new_targets(self) -> ArrivingTargets:
+        return ArrivingTargets(self.parameters if self._learner.is_leader else ())
 
     def _new_buckets(self, *arguments: Any) -> PodBuckets:
         return PodBuckets(self._learner, *arguments)
@@ -149,25 +152,41 @@ class PodExchange(Exchange):
 
     def _answers(self, commits: Sequence[Commit]) -> list[PushAnswer]:
         """Return the leader's answers. Their times are the leader's too, because all processes wait for its link."""
+        is_relayed = self._relay(commits)
         found = answers(commits) if self._learner.is_leader else []
         own = _Answers(
             [(a.accepted, a.version, a.outcome, (a.sent, a.begun, a.done)) for a in found],
             [number for answer in found for number in answer.untrained or ()],
+            self._targets.end_reply() and is_relayed,
         )
         shared = msgspec.msgpack.decode(self._learner.broadcast_bytes(msgspec.msgpack.encode(own)), type=_Answers)
+        self._has_relayed = shared.has_relayed
         self._outdated_untrained.update(shared.untrained)
         return found or [
             PushAnswer(accepted, version, msgspec.structs.replace(outcome, ignored=self._is_ignored), None, *times)
             for accepted, version, outcome, times in shared.answers
         ]
 
+    def _relay(self, commits: Sequence[Commit]) -> bool:
+        """Broadcast parameters on a CPU as they arrive, from last to first. Returns False if they are elsewhere.
+
+        On GPUs the broadcast takes little time, and a wait for the servers within it would run into NCCL's timeout.
+        """
+        if not self._learner.decide(self._targets.are_direct):
+            return False
+        for batch in reversed(batches(self.parameters, self.launch.spec.gradients.bucket_bytes)):
+            if self._learner.is_leader:
+                self._targets.wait_for(batch, commits)
+            self._learner.spread([self.parameters[index] for index in batch])
+        return True
+
     def _install_tensors(self, found: Sequence[PushAnswer]) -> None:
-        """Install the servers' tensors in the leader, and broadcast them."""
+        """Install the servers' tensors in the leader, and broadcast those that the other processes lack."""
         super()._install_tensors(found)
         numbers = sorted(self._outdated_untrained)
         self._outdated_untrained = set()
         self._clock.enter("receive")
-        self._learner.spread([*self.parameters, *self.untrained.tracked(numbers)])
+        self._learner.spread([*([] if self._has_relayed else self.parameters), *self.untrained.tracked(numbers)])
         self._clock.enter("apply")
         self.untrained.install(dict.fromkeys(numbers, b""))  # Their values are in place, and become the baseline.
 

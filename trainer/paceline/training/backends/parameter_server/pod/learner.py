@@ -132,16 +132,8 @@ class Learner:
 
     def spread(self, tensors: Sequence[torch.Tensor]) -> None:
         """Set tensors to the leader's values."""
-        batch = []
-        nbytes = 0
-        for tensor in tensors:
-            batch.append(tensor)
-            nbytes += tensor.nbytes
-            if nbytes >= SPREAD_BYTES:
-                spread(batch, self._tensor_group, self.device)
-                batch = []
-                nbytes = 0
-        spread(batch, self._tensor_group, self.device)
+        for batch in batches(tensors, SPREAD_BYTES):
+            spread([tensors[index] for index in batch], self._tensor_group, self.device)
 
     def close(self) -> None:
         """Shut down the accelerator's group, whose threads would otherwise use the store while Python exits."""
@@ -164,6 +156,20 @@ class _Gradients(RingGroup):
         options.reduceOp = how[0] if how else ReduceOp.SUM
         options.timeout = self.limit
         return super().allreduce(tensors, options)
+
+
+def batches(tensors: Sequence[torch.Tensor], nbytes: int) -> list[range]:
+    """Divide the tensors' indices into ranges, each of which ends once it has `nbytes`."""
+    ranges = []
+    start = 0
+    filled = 0
+    for stop, tensor in enumerate(tensors, 1):
+        filled += tensor.nbytes
+        if filled >= nbytes or stop == len(tensors):
+            ranges.append(range(start, stop))
+            start = stop
+            filled = 0
+    return ranges
 
 
 def _give_up(error: RuntimeError) -> None:
