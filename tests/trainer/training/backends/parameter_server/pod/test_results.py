@@ -252,11 +252,12 @@ def test_strategy_counts_pods_and_replays_exactly(run: Run, tmp_path: Path, stra
     outcome = run(LOOP, **pods(strategy))
     assert outcome.code == 0, outcome.output
     with (outcome.folder / "arrivals-ps-0.csv").open() as file:
-        applied = [row for row in csv.DictReader(file) if row["kind"] == "apply"]
-    assert {row["worker"] for row in applied} == {"0", "2"}
+        pushes = [row for row in csv.DictReader(file) if row["kind"] in ("apply", "reject")]
+    assert {row["worker"] for row in pushes} == {"0", "2"}
+    applied = [row for row in pushes if row["kind"] == "apply"]  # With a backup, one pod may lose every race.
     assert outcome.result["version"] == len(applied), "a pod's mean is one gradient"
     for first in (0, 2):
-        own = [int(row["delay"]) for row in applied if row["worker"] == str(first)]
+        own = [row for row in applied if row["worker"] == str(first)]
         assert [worker["applied"] for worker in outcome.result["workers"][first : first + 2]] == [len(own)] * 2
         models = [load_file(tmp_path / f"rank-{rank}.safetensors") for rank in (first, first + 1)]
         torch.testing.assert_close(*models, rtol=0, atol=0)
