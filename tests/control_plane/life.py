@@ -24,7 +24,7 @@ SERVICES, SECRETS, EVENTS = (f"/api/v1/namespaces/{{}}/{plural}" for plural in (
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/{}/networkpolicies"
 OWNED = (SERVICES, SECRETS, POLICIES)
 # From one run to the next, beside times; and servers, whose pods are taken away at the end.
-UNLIKE = ("uid", "incarnation", "until", "time", "goodput", "observedGeneration", "servers")
+UNLIKE = ("uid", "incarnation", "since", "until", "time", "goodput", "observedGeneration", "servers")
 
 
 @dataclass(frozen=True)

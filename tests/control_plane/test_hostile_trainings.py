@@ -154,7 +154,9 @@ def test_hostile_metadata_triggers_no_extra_api_calls(plane: ControlPlane, tmp_p
                 await operated.admin.create(pods, {"metadata": metadata, "spec": spec})
                 await operated.admin.delete(f"{pods}/odd-{number}")
             await live(operated, "honest")
-            assert [about for about in operated.proxy.asked if "PATCH" in about or "nodes" in about] == []
+            # The operator patches each pod of a finished training, to remove the label that protects it.
+            releases = {f"PATCH pods honest-{replica}" for replica in ("ps-0", "worker-0", "worker-1")}
+            assert {about for about in operated.proxy.asked if "PATCH" in about or "nodes" in about} <= releases
             assert "Traceback" not in operated.operator.log
 
     asyncio.run(main())
