@@ -55,6 +55,7 @@ def failed(kind: str) -> dict[str, Any]:
     [
         (CRASH, 2),
         (failed("GpuMissing"), 2),
+        (failed("CommandFailed"), 2),
         (failed("WorkerHung"), 2),
         (failed("WorkerQuarantined"), 1),
         ({"phase": "Failed", "disruption": Trouble("NodeRefused", "no healthy devices")}, 2),

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline_core.lifecycle.launch import Role
-from paceline_core.lifecycle.restart_policy import QUARANTINED
+from paceline_core.lifecycle.restart_policy import COMMAND_FAILED, QUARANTINED
 from paceline_operator.decisions import node_records, pod_failures
 from paceline_operator.decisions.decision import Observed, pods_of
 from paceline_operator.decisions.node_records import AVOIDED_STRIKES, NodeRecord
@@ -22,6 +22,7 @@ SUSPICIOUS = (
     "NodeRefused",
     "NodeLost",
     "WorkerLost",
+    COMMAND_FAILED,
     HUNG,
     QUARANTINED,
 )

@@ -17,8 +17,8 @@ def of_training(api: Api, training: TrainingInfo) -> Run:
     name = training.name
     to = (training.resource["spec"].get("checkpoint") or {}).get("to")
     if to is None:
-        needs = "which needs --storage or spec.checkpoint.to"
-        raise SpecError([f"{name}: has saved no report, {needs}; use `paceline top {name}`"])
+        cause = "reports are stored beside checkpoints, which need --storage or spec.checkpoint.to, and this has none"
+        raise SpecError([f"{name}: has saved no report: {cause}; use `paceline top {name}`"])
     location = Location.of_folder(training.resource, f"{to.rstrip('/')}/{name}")
     return saved_reports.to_run(_files(api, location), training.phase if training.has_ended else None)
 
