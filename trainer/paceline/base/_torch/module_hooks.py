@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, wraps
+from types import CodeType
 from typing import Any
 
 import torch
@@ -89,10 +90,15 @@ def never_compiled(hook: Hook) -> Hook:
 @fail_safe("compiled models")
 def skip_frames(function: Hook, recursively: bool = True) -> None:
     """Keep torch.compile from compiling a function, and by default all that it calls, when it runs between graphs."""
+    _skip_code(function.__code__, recursively)
+
+
+@cache  # Hooks that are wrapped in every step share their code.
+def _skip_code(code: CodeType, recursively: bool) -> None:
     apis = [compat.optional(name, "forward and backward of compiled models are not timed") for name in SKIP_FRAME_APIS]
     if all(api is not None for api in apis):
         set_strategy, strategy, skip, default = apis
-        set_strategy(function.__code__, strategy(skip, skip if recursively else default))
+        set_strategy(code, strategy(skip, skip if recursively else default))
 
 
 @cache
