@@ -70,15 +70,19 @@ def test_bug_is_not_retried_up_to_the_limit(run: Run, last_line: str, restarts: 
 
 
 CRASHES_BUT_PROGRESSES = """
-import random, time, torch, paceline
-model = torch.nn.Linear(4, 1)
-model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
-crash_after = random.randint(20, 30)
-for done, batch in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.ones(240, 4), 2))):
-    assert done < crash_after, "a random crash"
+import pathlib, random, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+saved = pathlib.Path("MARK")
+first = int(saved.read_text()) if saved.exists() else 0
+crash_at = first + random.Random(first).randint(10, 30)
+for step in range(first, 120):
+    assert step < crash_at, "a random crash"
     optimizer.zero_grad()
-    model(batch).sum().backward()
+    model(torch.ones(2, 4)).sum().backward()
     optimizer.step()
+    saved.write_text(str(step + 1))
     time.sleep(0.05)
 """
 DATA_IS_AWAY = """
@@ -95,14 +99,14 @@ if time.time() < first.stat().st_mtime + 30:
 @pytest.mark.slow
 @pytest.mark.sweep  # tests/operator/test_repeated_failures.py has both as decisions.
 @pytest.mark.parametrize(
-    ("script", "seconds", "more"),
-    [(CRASHES_BUT_PROGRESSES, 1, {"checkpoint": {"everySteps": 2}}), (DATA_IS_AWAY, 60, {})],
+    ("script", "seconds"),
+    [(CRASHES_BUT_PROGRESSES, 1), (DATA_IS_AWAY, 60)],
     ids=["progresses", "data is away"],
 )
-def test_fault_is_retried_until_the_training_succeeds(run: Run, tmp_path, script, seconds, more) -> None:
+def test_fault_is_retried_until_the_training_succeeds(run: Run, tmp_path, script, seconds) -> None:
     policy = {"backoffLimit": 100, "noProgressSeconds": seconds}
     script = script.replace("MARK", str(tmp_path / "mark"))
-    outcome = run(script, strategy="AllReduce", workers=1, runPolicy=policy, **more)
+    outcome = run(script, strategy="AllReduce", workers=1, runPolicy=policy)
     assert outcome.code == 0, outcome.output
     assert len(outcome.result["restarts"]) >= 3
 
