@@ -37,7 +37,7 @@ for part in (*model, model):
 }
 # A transformer with 0.8 million parameters, and 512 tokens per worker and step.
 SCRIPT = """
-import os, threading, time, torch, torch.distributed as dist
+import os, sys, threading, time, torch, torch.distributed as dist
 from multiprocessing.connection import Client
 dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -47,6 +47,10 @@ model = torch.nn.Sequential(*layers)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 torch.manual_seed(dist.get_rank())
 x = torch.randn(8, 64, 128)
+
+# Paceline spaces its checks of the weights by the clock, which also runs during the other jobs' turns.
+if checks := sys.modules.get("paceline.diagnosis.probe.weight_samples"):
+    checks.REST_FACTOR *= {jobs}
 
 referee = Client({address!r})
 referee.send(os.getpid())
@@ -85,7 +89,7 @@ class Job:
     def __init__(self, stack: ExitStack, wrap: str, kind: str) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
         listener = stack.enter_context(Listener(str(folder / "referee"), backlog=WORKERS))
-        script = SCRIPT.format(wrap=wrap, address=listener.address)
+        script = SCRIPT.format(wrap=wrap, address=listener.address, jobs=len(COMMANDS))
         if kind == "run":
             command, _ = launched(script, WORKERS, "AllReduce", {}, None, 0)
         else:
