@@ -24,6 +24,13 @@ runtime: # docs/own-image.md
 # Refuse a Command job whose image would run as root, unless its template asks for that. See docs/security.md.
 refuseRootImages: false
 
+record: # docs/record.md
+  # Where trainings without storage of their own keep logs and incidents, such as s3://BUCKET/PREFIX. Each namespace has
+  # a subfolder, to which its pods need access. Empty: nowhere.
+  to: ""
+  # Whether records hold the output, unless a training says otherwise.
+  logs: true
+
 trainer:
   # Used by `helm test` only: trainings name their own images. Default: `image.registry` followed by
   # /trainer:APPVERSION.
@@ -86,19 +93,8 @@ nodeHealth: # docs/fault-tolerance.md#marked-nodes
   # Let the operator read Nodes, so that restarts leave those with the marks below. It needs `rbac.scope: Cluster`.
   enabled: true
   # Conditions that mean broken hardware if they are True, from NVSentinel and node-problem-detector.
-  badIfTrue:
-    - GpuXidError
-    - GpuMemWatch
-    - GpuNvlinkWatch
-    - GpuPcieWatch
-    - GpuInforomWatch
-    - GpuDriverWatch
-    - SysLogsXIDError
-    - SysLogsSXIDError
-    - SysLogsGPUFallenOff
-    - KernelDeadlock
-    - ReadonlyFilesystem
-    - XfsShutdown
+  badIfTrue: [GpuXidError, GpuMemWatch, GpuNvlinkWatch, GpuPcieWatch, GpuInforomWatch, GpuDriverWatch, SysLogsXIDError,
+    SysLogsSXIDError, SysLogsGPUFallenOff, KernelDeadlock, ReadonlyFilesystem, XfsShutdown]
   # Conditions that mean broken hardware if they are False, from EKS's node monitoring agent.
   badIfFalse: [AcceleratedHardwareReady, KernelReady, NetworkingReady, StorageReady]
   # Keys of taints that mean broken hardware, from NVSentinel's integration guide.

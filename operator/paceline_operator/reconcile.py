@@ -13,6 +13,7 @@ from itertools import takewhile
 from typing import ParamSpec, TypeVar
 
 from paceline_core.lifecycle.launch import Role
+from paceline_core.story import events
 from paceline_operator import clock
 from paceline_operator.apply import Applier
 from paceline_operator.decisions import images, in_place, lost_nodes
@@ -87,7 +88,7 @@ class Reconciler:
         # The server that has sent a report may end together with a worker.
         self._reports: dict[Key, _LastReport] = {}
         self._writer = StatusWriter(cluster, cache, poller, metrics, series)
-        self._validator = Validator(cluster, self._writer)
+        self._validator = Validator(cluster, self._writer, settings.record)
         self._applier = Applier(cluster, cache, settings)
         self.owned_objects = self._applier.owned_objects
         self.workloads = self._applier.workloads
@@ -206,12 +207,14 @@ class Reconciler:
         generation = training["metadata"]["generation"]
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.reset(workers.replicas)
-        links = self._links.follow(key, pods, releases=state.result is not None)
+        told = events.of_status(training.get("status", {})) if subject.record else None
+        links = self._links.follow(key, pods, releases=state.result is not None, events=told)
         pods = await _offload(items, in_place.as_reported, pods, links.reports)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         observed = replace(observed, linked=links.linked, is_linking=links.is_linking, templates=subject.templates)
         observed = replace(observed, was_linked=frozenset(links.reports), probes=links.probes)
         observed = replace(observed, tolerating=subject.tolerating, marks=self._nodes.marks)
+        observed = replace(observed, record=subject.record, record_states=links.record_states)
         if reporting := self._cache.reporting_pod(key):
             last_seen = [p for p in pod_view.pods([reporting], subject.uid) if p.attempt == state.attempt]
             observed = replace(observed, last_seen=last_seen)

@@ -1,13 +1,16 @@
 """The operator's settings, read from environment variables that the Helm chart sets."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from paceline_core.lifecycle.injection import Injection
+from paceline_core.manifest.checkpoint_policy import PLACE
 from paceline_operator.inputs.node_marks import MarkRules
 from paceline_operator.inputs.observed import DecisionSettings
+from paceline_operator.objects.records import RecordDefaults
 from paceline_operator.observability import logs
 
 PREFIX = "PACELINE_OPERATOR_"
@@ -29,6 +32,7 @@ class Settings:
     decisions: DecisionSettings = field(default_factory=DecisionSettings)
     metrics_from: tuple[dict[str, Any], ...] = ()  # NetworkPolicyPeers that may reach the metrics.
     node_marks: MarkRules | None = None  # Without them, Nodes are not read.
+    record: RecordDefaults = field(default_factory=RecordDefaults)
 
 
 def read(environment: Mapping[str, str]) -> Settings:
@@ -66,7 +70,17 @@ def read(environment: Mapping[str, str]) -> Settings:
         ),
         metrics_from=metrics_from,
         node_marks=_node_marks(values),
+        record=_record(values),
     )
+
+
+def _record(values: Mapping[str, str]) -> RecordDefaults:
+    to = values.get("RECORD_TO", "")
+    if to and not re.match(PLACE, to):
+        raise ValueError(
+            f"{PREFIX}RECORD_TO is {to!r}, and must be an absolute path or a URL such as s3://BUCKET/PREFIX"
+        )
+    return RecordDefaults(to, logs=values.get("RECORD_LOGS") != "false")
 
 
 def _node_marks(values: Mapping[str, str]) -> MarkRules | None:

@@ -10,6 +10,7 @@ from paceline_operator.inputs.timestamps import text
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.objects import pods
 from paceline_operator.objects.pods import Subject
+from paceline_operator.objects.records import RecordDefaults
 from paceline_operator.status import document
 from paceline_operator.status_writer import StatusWriter
 
@@ -22,7 +23,8 @@ UNMANAGED_NOTE = (
 class Validator:
     """A validator that caches parsed trainings. Methods that write a status raise Conflict."""
 
-    def __init__(self, cluster: Cluster, writer: StatusWriter) -> None:
+    def __init__(self, cluster: Cluster, writer: StatusWriter, record_defaults: RecordDefaults) -> None:
+        self._record_defaults = record_defaults
         self._cluster = cluster
         self._writer = writer
         self._subjects: dict[Key, tuple[tuple[str, int, int], Subject]] = {}  # ((uid, generation, scalings), subject)
@@ -35,7 +37,7 @@ class Validator:
         known = self._subjects.get(key)
         if known is not None and known[0] == version:
             return known[1]
-        subject, problems = await asyncio.to_thread(_checked, training)  # The spec may be a megabyte.
+        subject, problems = await asyncio.to_thread(_checked, training, self._record_defaults)  # It may be a megabyte.
         if subject is not None and not problems:
             self._subjects[key] = version, subject
             return subject
@@ -83,10 +85,10 @@ class Validator:
         )
 
 
-def _checked(training: Object) -> tuple[Subject | None, list[str]]:
+def _checked(training: Object, record_defaults: RecordDefaults) -> tuple[Subject | None, list[str]]:
     """Return the parsed training (None if it cannot be parsed) and its problems."""
     try:
-        subject = Subject.of(training)
+        subject = Subject.of(training, record_defaults)
         return subject, pods.problems(subject)
     except SpecError as error:
         return None, list(error.problems)

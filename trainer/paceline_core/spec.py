@@ -22,6 +22,7 @@ from paceline_core.manifest.pod_template import (
     training_part,
     trains,
 )
+from paceline_core.manifest.record_policy import Record
 from paceline_core.manifest.results_policy import Results
 from paceline_core.manifest.run_policy import RunPolicy
 from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Open, Strict
@@ -398,6 +399,9 @@ class TrainingSpec(Strict):
     results: Results | None = Field(
         default=None, description="Keep the final weights and the script's files, in a cluster. Default: none are kept."
     )
+    record: Record | None = Field(
+        default=None, description="Keep logs and incidents, in a cluster. Default: in the training's storage, if any."
+    )
     observability: Observability = Field(default=Observability(), description="Exported metrics.")
     security: Security = Field(default=Security(), description="Connection security.")
     gang: Gang | None = Field(default=None, description="Schedule all pods together. Default: one by one.")
@@ -505,7 +509,7 @@ class TrainingSpec(Strict):
             update={"template": training_part(self.workers.template), "replace_stragglers": None}
         )
         run_policy = self.run_policy.for_processes()
-        unused = {"gang": None, "results": None, "inject_paceline": InjectPaceline.AUTO}
+        unused = {"gang": None, "results": None, "record": None, "inject_paceline": InjectPaceline.AUTO}
         observability = self.observability.model_copy(update={"metrics_port": METRICS_PORT})
         reduced = {"workers": workers, "run_policy": run_policy, "observability": observability}
         return self.model_copy(update={**server, **reduced, **unused})

@@ -2477,6 +2477,25 @@ spec:
                     description: 'Start with the files of the last training with this name in `to`, as `checkpoint.resume:
                       Auto` also does. Default: false.'
                     type: boolean
+              record:
+                description: 'Keep logs and incidents, in a cluster. Default: in the training''s storage, if any.'
+                type: object
+                properties:
+                  to:
+                    pattern: ^(/|(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[^?#@]*)?$)
+                    type: string
+                    description: 'Storage location, written like `checkpoint.to`. Default: `results.to`, `checkpoint.to` or
+                      the chart''s `record.to`, in that order.'
+                  logs:
+                    type: boolean
+                    description: 'Whether to store output, tracebacks and stacks. Default: the chart''s `record.logs`, or
+                      true.'
+                  logLimitMiB:
+                    description: 'Output to keep for each rank and attempt, in MiB before compression. A longer log loses
+                      its middle. Default: 2048.'
+                    maximum: 1048576
+                    minimum: 1
+                    type: integer
               observability:
                 description: Exported metrics.
                 type: object
@@ -2707,6 +2726,8 @@ spec:
               message: '`checkpoint` cannot be changed: delete and recreate the training'
             - rule: has(self.results) == has(oldSelf.results) && (!has(self.results) || self.results == oldSelf.results)
               message: '`results` cannot be changed: delete and recreate the training'
+            - rule: has(self.record) == has(oldSelf.record) && (!has(self.record) || self.record == oldSelf.record)
+              message: '`record` cannot be changed: delete and recreate the training'
             - rule: has(self.observability) == has(oldSelf.observability) && (!has(self.observability) || self.observability
                 == oldSelf.observability)
               message: '`observability` cannot be changed: delete and recreate the training'
@@ -2751,7 +2772,8 @@ spec:
                       type: string
                       description: Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint),
                         GpuUnused, MemoryGrowing, Unhealthy and SidecarFailed (only while they apply), ResultsSaved (only
-                        with spec.results), Suspended, Succeeded, Failed, Finished or Stalled (only once failed).
+                        with spec.results), RecordStored (only with a record), Suspended, Succeeded, Failed, Finished or Stalled
+                        (only once failed).
                     status:
                       type: string
                       description: True, False or Unknown.
@@ -2977,6 +2999,19 @@ spec:
                   transfer:
                     type: string
                     description: Bytes and time left of a long save or restore in progress.
+              record:
+                type: object
+                description: The training's record, if it has storage.
+                properties:
+                  location:
+                    type: string
+                    description: Its folder, as the pods name it.
+                  logs:
+                    type: boolean
+                    description: Whether it holds the output.
+                required:
+                - location
+                - logs
               workload:
                 type: string
                 description: Name of the Kueue Workload, if the training is queued or runs on Kueue's quota.

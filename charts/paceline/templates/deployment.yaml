@@ -53,6 +53,12 @@ spec:
             {{- if .Values.refuseRootImages }}
             - {name: PACELINE_OPERATOR_REFUSE_ROOT_IMAGES, value: "true"}
             {{- end }}
+            {{- with (.Values.record | default dict).to }}
+            - {name: PACELINE_OPERATOR_RECORD_TO, value: {{ . | replace "$" "$$" | quote }}}
+            {{- end }}
+            {{- if eq (toString (.Values.record | default dict).logs) "false" }}
+            - {name: PACELINE_OPERATOR_RECORD_LOGS, value: "false"}
+            {{- end }}
             {{- if eq .Values.rbac.scope "Namespace" }}
             - {name: PACELINE_OPERATOR_WATCH, value: {{ .Release.Namespace }}}
             {{- end }}

@@ -19,6 +19,11 @@ def status() -> Schema:
         **_figures(),
         goodput=_goodput(),
         checkpoint=_checkpoint(),
+        record=_whole(
+            "The training's record, if it has storage.",
+            location=_of("string", "Its folder, as the pods name it."),
+            logs=_of("boolean", "Whether it holds the output."),
+        ),
         workload=_of("string", "Name of the Kueue Workload, if the training is queued or runs on Kueue's quota."),
         **_persisted_state(),
         **_cluster_trouble(),
@@ -34,7 +39,7 @@ def _state() -> dict[str, Schema]:
             "string",
             "Ready, Progressing, Straggling, Advice, Quarantined, CheckpointFailing (only with spec.checkpoint), "
             "GpuUnused, MemoryGrowing, Unhealthy and SidecarFailed (only while they apply), "
-            "ResultsSaved (only with spec.results), Suspended, "
+            "ResultsSaved (only with spec.results), RecordStored (only with a record), Suspended, "
             "Succeeded, Failed, Finished or Stalled (only once failed).",
         ),
         status=_of("string", "True, False or Unknown."),

@@ -7,7 +7,7 @@ from paceline_operator.decisions.images import UNSUPPORTED
 from paceline_operator.definition.status_schema import Schema
 
 RULES = "x-kubernetes-validations"
-FIXED = ("topology", "gradients", "checkpoint", "results", "observability", "security", "injectPaceline")
+FIXED = ("topology", "gradients", "checkpoint", "results", "record", "observability", "security", "injectPaceline")
 # With a template's metadata, these decide where its pods run, in which image and with which resources.
 CORRECTABLE = (
     "affinity",

@@ -8,6 +8,7 @@ from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.failures.states import Explanation
 from paceline_core.failures.symptoms import SIGNALLED
 from paceline_core.lifecycle import recovery
+from paceline_core.lifecycle.in_place import RecordState
 from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.manifest.results_policy import Outcome
@@ -18,6 +19,7 @@ from paceline_operator.inputs.persisted_state import EndedServers, PersistedStat
 from paceline_operator.inputs.pod_view import ContainerExit, Pod, Trouble
 from paceline_operator.objects import labels
 from paceline_operator.objects.pod_templates import Templates
+from paceline_operator.objects.records import RecordPlan
 
 COORDINATOR = f"{Role.COORDINATOR}-0"
 UNNEEDED_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
@@ -58,6 +60,8 @@ class Observed:
     linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
     was_linked: frozenset[str] = frozenset()  # Those that have ever reported to this operator.
     probes: Sequence[Probe] = ()
+    record: RecordPlan | None = None
+    record_states: Mapping[str, RecordState] = field(default_factory=dict)  # By the UID of the pod that reports it.
     tolerating: frozenset[Role] = frozenset()  # Roles whose template has its own toleration for an unreachable node.
     marks: Mapping[str, str] = field(default_factory=dict)  # Of the cluster's nodes that are marked as broken.
     silent_ranks: frozenset[int] = frozenset()

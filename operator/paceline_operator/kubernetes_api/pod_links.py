@@ -1,7 +1,8 @@
 """Keep a connection to each running pod's entrypoint, which reports on it when its processes end or restart.
 
 An idle link costs nothing, and no pod is polled. While a training makes no steps, the links also carry its pods'
-probes of each other. `paceline_core/lifecycle/in_place.py` describes the contract.
+probes of each other. They also carry the state of the training's record, and the events for it.
+`paceline_core/lifecycle/in_place.py` describes the contract.
 """
 
 import asyncio
@@ -15,7 +16,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from paceline_core.lifecycle.in_place import PROBE, RELEASE, ProbeResult, Report
+import msgspec
+
+from paceline_core.lifecycle.in_place import EVENTS, EVENTS_BYTES, PROBE, RELEASE, ProbeResult, RecordState, Report
+from paceline_core.manifest.record_policy import WITNESSES
+from paceline_core.story.events import Events
 from paceline_operator import clock
 from paceline_operator.decisions.in_place import Received
 from paceline_operator.inputs.contacts import FRESH_SECONDS, ROUND_SECONDS, Probe
@@ -42,12 +47,16 @@ log = logging.getLogger("paceline.operator")
 
 @dataclass(frozen=True)
 class Links:
-    """The latest reports from the entrypoints of one training, by pod UID."""
+    """The latest reports from the entrypoints of one training, by pod UID.
+
+    Only `record_states` includes the pods that take no orders.
+    """
 
     reports: Mapping[str, Received] = field(default_factory=dict)  # A report outlives its connection.
     linked: frozenset[str] = frozenset()
     is_linking: bool = False
     probes: Sequence[Probe] = ()
+    record_states: Mapping[str, RecordState] = field(default_factory=dict)
 
 
 @dataclass
@@ -61,6 +70,7 @@ class _Link:
     writer: asyncio.StreamWriter | None = None  # Set from a connection's first report until it breaks.
     received: Received | None = None
     is_released: bool = False  # Over the current connection.
+    events: Events | None = None  # The last that were sent over the current connection.
     asked: dict[str, float] = field(default_factory=dict)  # When each unanswered probe was requested, by address.
     probes: dict[str, Probe] = field(default_factory=dict)  # By address.
 
@@ -85,14 +95,16 @@ class PodLinks:
             finally:
                 self._tasks = None
 
-    def follow(self, key: Key, pods: Sequence[Pod], releases: bool) -> Links:
+    def follow(self, key: Key, pods: Sequence[Pod], releases: bool, events: Events | None = None) -> Links:
         """Link to those of a training's pods that take orders and run, and return what they have reported.
 
-        If `releases` is True, tell them that no restart will follow.
+        If `releases` is True, tell them that no restart will follow. A training with a record has `events`. Then its
+        other pods get links too, and its witnesses are sent these events.
         """
         if self._tasks is None:
             return Links()
-        wanted = {p.uid: p.ip for p in pods if p.order is not None and p.phase == "Running" and p.ip}
+        running = {p.uid: p for p in pods if p.phase == "Running" and p.ip}
+        wanted = {uid: p.ip for uid, p in running.items() if p.ip and (p.order is not None or events is not None)}
         links = self._links.setdefault(key, {})
         for uid in links.keys() - wanted.keys():
             self._close(key, uid)
@@ -104,14 +116,20 @@ class PodLinks:
         for link in links.values():
             if link.task is None or link.task.done():  # kopf cancels all tasks when its watches restart.
                 link.task = self._tasks.create_task(self._keep_open(key, link))
-            if releases and link.writer is not None and not link.is_released:
+            pod = running[link.uid]
+            if events is not None and pod.replica in WITNESSES:
+                _send_events(link, events)  # Before the release, after which a waiting pod exits.
+            if releases and pod.order is not None and link.writer is not None and not link.is_released:
                 link.writer.write(RELEASE)
                 link.is_released = True
+        reports = {uid: link.received.report for uid, link in links.items() if link.received is not None}
+        ordered = {uid: link for uid, link in links.items() if running[uid].order is not None}
         return Links(
-            reports={uid: link.received for uid, link in links.items() if link.received is not None},
-            linked=frozenset(uid for uid, link in links.items() if link.writer is not None),
-            is_linking=any(now < link.new_until for link in links.values()),
-            probes=tuple(probe for link in links.values() for probe in link.probes.values()),
+            reports={uid: link.received for uid, link in ordered.items() if link.received is not None},
+            linked=frozenset(uid for uid, link in ordered.items() if link.writer is not None),
+            is_linking=any(now < link.new_until for link in ordered.values()),
+            probes=tuple(probe for link in ordered.values() for probe in link.probes.values()),
+            record_states={uid: report.record for uid, report in reports.items() if report.record is not None},
         )
 
     def probe(self, key: Key, requests: Sequence[tuple[str, str]]) -> None:
@@ -170,6 +188,7 @@ class PodLinks:
                 writer.write(f"{link.uid}\n".encode())
                 line = await reader.readuntil()
             link.is_released = False
+            link.events = None
             while True:
                 report = Report.parse(line)
                 if report is None:
@@ -184,6 +203,17 @@ class PodLinks:
         finally:
             if writer is not None:
                 writer.close()
+
+
+def _send_events(link: _Link, events: Events) -> None:
+    """Send events that are new to a pod that writes a record. An older entrypoint would break the link."""
+    writes_record = link.received is not None and link.received.report.record is not None
+    if writes_record and link.writer is not None and link.events != events:
+        line = EVENTS + msgspec.json.encode(events) + b"\n"
+        link.events = events
+        # A pod that does not read must not fill the operator's memory.
+        if len(line) + link.writer.transport.get_write_buffer_size() <= EVENTS_BYTES:
+            link.writer.write(line)
 
 
 async def _take_probe(link: _Link, line: bytes) -> bool:

@@ -1,7 +1,7 @@
 """A training's pod templates: the workers' template, and what the servers inherit from it. Pure."""
 
 import posixpath
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import PurePosixPath
@@ -26,6 +26,7 @@ INHERITED_ALWAYS = (
     "dnsConfig",
     "hostAliases",
 )
+ROLE_NAMES = {Role.WORKER: "the workers", Role.SERVER: "the servers", Role.COORDINATOR: "the coordinator"}
 # What an idle process needs.
 REQUESTS = {Role.SERVER: {"cpu": "100m", "memory": "512Mi"}, Role.COORDINATOR: {"cpu": "100m", "memory": "256Mi"}}
 # Volumes that are accepted for checkpoints with a warning: a hostPath, for one, works on a cluster of one node.
@@ -102,13 +103,17 @@ def mounts(container: Raw) -> set[str]:
 
 
 def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
-    """Return why the pods cannot write to `results.to` or `checkpoint.to`, or None if they can or need not.
+    """Return why the pods cannot write to `record.to`, `results.to` or `checkpoint.to`, or None.
 
     Servers write their own shards. In a ring, each worker writes a share and the coordinator completes the checkpoint.
     Only the pods themselves can check access to an object store.
     """
+    if spec.record is not None and spec.record.to is not None:
+        problem = _location_problem(spec, raw, "spec.record.to", spec.record.to, [Role.WORKER])
+        if problem is not None:
+            return problem
     if spec.results is not None and spec.results.to is not None:
-        savers = [(Role.WORKER, "the workers"), *([] if spec.ring else _writers(spec))]
+        savers = [Role.WORKER, *([] if spec.ring else _writers(spec))]
         if problem := _location_problem(spec, raw, "spec.results.to", spec.results.to, savers):
             return problem
     if spec.checkpoint is None:
@@ -117,7 +122,7 @@ def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     to = spec.checkpoint.to
     writers = _writers(spec)
     if to is None:
-        names = " and ".join(f"{name} ({_mounts_field(spec, role)})" for role, name in writers)
+        names = " and ".join(f"{ROLE_NAMES[role]} ({_mounts_field(spec, role)})" for role in writers)
         return (
             f"{field}: is required in a cluster: use a folder on a volume that is mounted by {names}, or an object "
             "store URL such as s3://BUCKET/PREFIX"
@@ -125,15 +130,17 @@ def storage_problem(spec: TrainingSpec, raw: Raw) -> str | None:
     return _location_problem(spec, raw, field, to, writers)
 
 
-def _location_problem(spec: TrainingSpec, raw: Raw, field: str, to: str, writers: list[tuple[Role, str]]) -> str | None:
+def _location_problem(spec: TrainingSpec, raw: Raw, field: str, to: str, writers: Sequence[Role]) -> str | None:
+    problem = next(filter(None, (mount_problem(spec, raw, role, to) for role in writers)), None)
+    return None if problem is None else f"{field}: {to} is on {problem}"
+
+
+def mount_problem(spec: TrainingSpec, raw: Raw, role: Role, to: str) -> str | None:
+    """Return why a role's pods cannot keep files in a location, as a phrase that follows "is on", or None."""
     if is_in_object_store(to):
         return None
-    for role, name in writers:
-        pod = of_role(spec, raw, role)["spec"]
-        problem = _mount_problem(pod, _container(role), to, name, _mounts_field(spec, role))
-        if problem is not None:
-            return f"{field}: {to} is on {problem}"
-    return None
+    pod = of_role(spec, raw, role)["spec"]
+    return _mount_problem(pod, _container(role), to, ROLE_NAMES[role], _mounts_field(spec, role))
 
 
 def volume_warning(spec: TrainingSpec, raw: Raw) -> str | None:
@@ -141,7 +148,7 @@ def volume_warning(spec: TrainingSpec, raw: Raw) -> str | None:
     to = spec.checkpoint.to if spec.checkpoint else None
     if to is None or is_in_object_store(to):
         return None
-    for role, _ in _writers(spec):
+    for role in _writers(spec):
         pod = of_role(spec, raw, role)["spec"]
         mount = _mount_around(named(pod, _container(role)), to) or {}
         volume: Raw = next((v for v in pod.get("volumes", ()) if v["name"] == mount.get("name")), {})
@@ -153,11 +160,9 @@ def volume_warning(spec: TrainingSpec, raw: Raw) -> str | None:
     return None
 
 
-def _writers(spec: TrainingSpec) -> list[tuple[Role, str]]:
-    """Return the roles that write checkpoints, each with its name for messages."""
-    if spec.ring:
-        return [(Role.COORDINATOR, "the coordinator"), (Role.WORKER, "the workers")]
-    return [(Role.SERVER, "the servers")]
+def _writers(spec: TrainingSpec) -> list[Role]:
+    """Return the roles that write checkpoints."""
+    return [Role.COORDINATOR, Role.WORKER] if spec.ring else [Role.SERVER]
 
 
 def _mounts_field(spec: TrainingSpec, role: Role) -> str:

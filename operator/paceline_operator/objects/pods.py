@@ -4,6 +4,7 @@ import hashlib
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -13,13 +14,22 @@ from paceline_core.lifecycle import in_place as contract
 from paceline_core.lifecycle.in_place import Action, Order
 from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import NEWEST, PREFIX, ProcessSettings, Role, servers_of
-from paceline_core.manifest import results_policy, validation
+from paceline_core.manifest import record_policy, results_policy, validation
 from paceline_core.manifest.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_core.manifest.run_policy import RestartStrategy
 from paceline_core.reporting import metric_series
 from paceline_core.spec import Level, TrainingSpec, Transport
-from paceline_operator.objects import credentials, labels, node_preferences, pod_templates, quantity, security_contexts
+from paceline_operator.objects import (
+    credentials,
+    labels,
+    node_preferences,
+    pod_templates,
+    quantity,
+    records,
+    security_contexts,
+)
 from paceline_operator.objects.pod_templates import OUTPUT_FOLDER, ServerResources, Templates, named
+from paceline_operator.objects.records import RecordDefaults, RecordPlan
 
 Object = dict[str, Any]
 WIRE_PORT = 7070
@@ -34,11 +44,13 @@ TLS_VOLUME = "paceline-tls"
 ORDERS_VOLUME = "paceline-orders"
 SHARED_MEMORY_VOLUME = "paceline-shm"
 RESULTS_VOLUME = "paceline-results"
-EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}}
+RECORD_VOLUME = "paceline-record"
+EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}, RECORD_VOLUME: {}}
 TERMINATION_LOG = "/dev/termination-log"
 ENTRYPOINT = "paceline.entrypoint"
 SERVER = "paceline.server"
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+POD_ID = {"name": contract.POD_ID, "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}
 # The kubelet rewrites these files as soon as the pod changes.
 ORDER_FILES = {contract.ORDER_FILE: f"metadata.annotations['{labels.ORDER}']", contract.ID_FILE: "metadata.uid"}
 # The kubelet evaluates a container's references to these only once, so they would be stale after a restart in place.
@@ -55,9 +67,10 @@ class Subject:
     spec: TrainingSpec
     raw: Mapping[str, Any]  # The resource's `spec`, whose pod templates are passed through unchanged.
     scalings: int = 0  # Number of restarts with a different worker count.
+    record: RecordPlan | None = None
 
     @classmethod
-    def of(cls, training: Object) -> "Subject":
+    def of(cls, training: Object, defaults: RecordDefaults | None = None) -> "Subject":
         """Parse the resource.
 
         Raises SpecError or, for malformed templates, KeyError, TypeError, AttributeError or ValueError.
@@ -66,7 +79,10 @@ class Subject:
         raw = pod_templates.without_nulls(training["spec"])
         spec = validation.training({**training, "spec": raw}).spec
         scalings = training.get("status", {}).get("scalings", 0)
-        return cls(metadata["name"], metadata["namespace"], metadata["uid"], spec, raw, scalings)
+        subject = cls(metadata["name"], metadata["namespace"], metadata["uid"], spec, raw, scalings)
+        with suppress(StopIteration):  # A template lacks its main container, which `problems` reports.
+            return replace(subject, record=records.plan(training, spec, raw, defaults or RecordDefaults()))
+        return subject
 
     @cached_property
     def templates(self) -> Templates:
@@ -141,6 +157,9 @@ class PodBuilder:
         runs_runtime = role is Role.COORDINATOR and pod_templates.coordinator_runs_runtime(subject.spec, injected)
         start = injection.IN_RUNTIME_IMAGE if runs_runtime else injection.start(injected.python if injected else None)
         main = _container(subject, container, launch, has_host_ipc, self._takes_orders, start)
+        if record_policy.VARIABLE in launch.extra and not (self._takes_orders or _has_link_port(template["spec"])):
+            # It reports on its record, and gets the training's events.
+            main["env"] = [{"name": contract.ADDRESS, "value": f"{EVERYWHERE}:{LINK_PORT}"}, POD_ID, *main["env"]]
         if injected and runs_runtime:
             main |= {"image": injected.image, "imagePullPolicy": injected.pull_policy}
         self._spec = _pod_spec(subject, template["spec"], main, allows_root and not runs_runtime)
@@ -208,12 +227,17 @@ def _takes_orders(spec: TrainingSpec, template_spec: Mapping[str, Any]) -> bool:
     """Return True if pods with this spec can restart in place."""
     text = json.dumps(template_spec)
     is_tied = any(name in text for name in OF_ONE_ATTEMPT) or f'"{ORDERS_VOLUME}"' in text
-    containers = [*template_spec["containers"], *template_spec.get("initContainers", ())]
-    has_port = any(port.get("containerPort") == LINK_PORT for each in containers for port in each.get("ports", ()))
+    has_port = _has_link_port(template_spec)
     # A restart would kill what the hook has started, and the probe would fail while the processes start again.
     main = (each for each in template_spec["containers"] if each["name"] in (TRAINER_CONTAINER, SERVER_CONTAINER))
     has_hooks = any("livenessProbe" in each or "postStart" in each.get("lifecycle", ()) for each in main)
     return spec.run_policy.restart_strategy is RestartStrategy.IN_PLACE and not (is_tied or has_port or has_hooks)
+
+
+def _has_link_port(template_spec: Mapping[str, Any]) -> bool:
+    """Return True if one of the template's containers uses the port on which an entrypoint would accept links."""
+    containers = [*template_spec["containers"], *template_spec.get("initContainers", ())]
+    return any(port.get("containerPort") == LINK_PORT for each in containers for port in each.get("ports", ()))
 
 
 def _orders_volume() -> Object:
@@ -277,6 +301,10 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Pro
     if results and (results.exclude or results.resume) and role is not Role.COORDINATOR:
         policy = json.dumps({"exclude": results.exclude, "resume": results.resume})
         extra[results_policy.POLICY] = policy.replace("$", r"\u0024")  # Kubernetes would expand $(NAME) and $$.
+    # The coordinator of a command stores nothing, and keeps its steps for the workers to fetch.
+    is_relayed = subject.spec.runs_command and role is Role.COORDINATOR
+    if subject.record and not is_relayed:
+        extra |= subject.record.of_role(role).to_environment()
     return ProcessSettings(
         role=role,
         ordinal=0,
@@ -292,6 +320,7 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Pro
         metrics=f"{EVERYWHERE}:{subject.spec.observability.metrics_port}",
         tls=TLS_FOLDER if subject.spec.security.transport is Transport.TLS else None,
         output=OUTPUT_FOLDER if OUTPUT_FOLDER in mounts else None,
+        report=record_policy.SCRATCH if subject.record and is_relayed else None,
         results=results.location(subject.name, subject.uid) if results else None,
         weights=results_policy.SCRATCH if results else None,
         shares_gpu=devices.are_shared(subject.spec.workers),
@@ -354,6 +383,9 @@ def _container(
         mounts.append({"name": TLS_VOLUME, "mountPath": TLS_FOLDER, "readOnly": True})
     if launch.results:
         mounts.append({"name": RESULTS_VOLUME, "mountPath": results_policy.SCRATCH})
+    has_measurements = launch.role is not Role.WORKER or subject.spec.runs_command
+    if subject.record and has_measurements and record_policy.SCRATCH not in pod_templates.mounts(container):
+        mounts.append({"name": RECORD_VOLUME, "mountPath": record_policy.SCRATCH})
     if has_shared_memory:
         mounts.append({"name": SHARED_MEMORY_VOLUME, "mountPath": SHARED_MEMORY_FOLDER})
     if takes_orders:

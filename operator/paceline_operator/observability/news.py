@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from paceline_core.failures.repetition import LEAST_FAILURES, Repetition
-from paceline_core.manifest import results_policy
+from paceline_core.manifest import record_policy, results_policy
 from paceline_operator.decisions import images
 from paceline_operator.status import (
     checkpoint_condition,
@@ -12,6 +12,7 @@ from paceline_operator.status import (
     gpu_condition,
     health_condition,
     mark_condition,
+    record_condition,
     sidecar_condition,
 )
 from paceline_operator.status.current_phase import STALLED
@@ -60,6 +61,9 @@ def news(before: Object, after: Object) -> Iterator[tuple[str, str, str]]:
     is_new = results.get("reason") != _condition(before, results_policy.CONDITION).get("reason")
     if results and results["status"] != "True" and is_new:
         yield "Warning", results["reason"], results["message"]
+    record, known = (_condition(each, record_policy.CONDITION) for each in (after, before))
+    if record.get("reason") == record_condition.BEHIND != known.get("reason"):
+        yield "Warning", record["reason"], record["message"]
     yield from _avoided_nodes(before, after)
     yield from _repeated_failure(before, after)
     was = _straggler(before)

@@ -11,7 +11,7 @@ from paceline_core.diagnosis.ledger import Ledger, Stage, account
 from paceline_core.failures.ends import QUARANTINED as WORKER_QUARANTINED
 from paceline_core.failures.launcher_hints import NOT_MEASURED
 from paceline_core.lifecycle.launch import pods_of
-from paceline_core.manifest import results_policy
+from paceline_core.manifest import record_policy, results_policy
 from paceline_core.reporting import metric_series
 from paceline_core.status import BriefFinding, Verdict
 from paceline_operator.decisions import resumption
@@ -27,6 +27,7 @@ from paceline_operator.status import (
     gpu_condition,
     health_condition,
     mark_condition,
+    record_condition,
     results_condition,
     sidecar_condition,
 )
@@ -51,6 +52,7 @@ CONDITIONS = (
     sidecar_condition.TYPE,  # Only while it holds.
     mark_condition.TYPE,  # Only while it holds.
     results_policy.CONDITION,  # Only with spec.results.
+    record_policy.CONDITION,  # Only with a record.
     "Suspended",
     "Succeeded",
     "Failed",
@@ -115,6 +117,8 @@ def status(
         facts[mark_condition.TYPE] = marked
     if observed.spec.results is not None and (results := results_condition.decide(observed, decision.state, before)):
         facts[results_policy.CONDITION] = results
+    if stored := record_condition.decide(observed, decision.state, before):
+        facts[record_policy.CONDITION] = stored
     is_measured = not _is_unmeasured(decision.state, current, progress)
     return {
         "observedGeneration": observed.generation,
@@ -126,6 +130,7 @@ def status(
         **decision.state.to_status(),
         **_figures(observed, progress, before),
         **saved,
+        **({"record": observed.record.to_status()} if observed.record else {}),
         **(_goodput(observed, decision.state, desired_workers, progress, before) if is_measured else {}),
         "conditions": _conditions(facts, before.get("conditions", ()), observed.generation, observed.now),
     }

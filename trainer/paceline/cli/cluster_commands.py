@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from paceline.base import json_text
 from paceline.base.manifest import scripts
 from paceline.base.terminal import standard_streams
-from paceline.base.terminal.text import own_command, printable, printable_log_line
-from paceline.cli import download_command, follow, script_options
+from paceline.base.terminal.text import own_command, printable
+from paceline.cli import download_command, follow, logs_command, script_options
 from paceline.client import Client, Submission, TrainingInfo, code_upload, pod_settings
 from paceline_core.errors import SpecError
 from paceline_core.manifest.launcher import Launcher
@@ -18,6 +18,7 @@ from paceline_core.manifest.launcher import Launcher
 LONGEST = 2000  # Characters shown per line.
 COLUMNS = ("NAME", "PHASE", "WORKERS", "STEP", "PROGRESS", "SLOWEST", "REASON", "AGE")
 download = download_command.download
+logs = logs_command.logs
 
 
 def submit(options: argparse.Namespace) -> int:
@@ -49,20 +50,6 @@ def list_trainings(options: argparse.Namespace) -> int:
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
             print("   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
-    return 0
-
-
-def logs(options: argparse.Namespace) -> int:
-    """Print one pod's log, or follow a training."""
-    client = Client(options.namespace, options.context)
-    if options.follow:
-        return follow.follow(client, options.name, [options.replica] if options.replica else [], options.tail)
-    failed = None if options.replica else client.get(options.name).failed_replica
-    log = client.logs(options.name, options.replica or failed or "worker-0", options.tail)
-    if failed:
-        _say(f"{options.name} has failed; this is the log of {failed}")
-    for line in log.removesuffix("\n").split("\n") if log else ():
-        print(printable_log_line(line, LONGEST))
     return 0
 
 
@@ -128,6 +115,7 @@ def _submission(options: argparse.Namespace) -> Submission:
         resume_from=options.resume_from,
         run_as_user=options.run_as_user,
         stall_timeout=options.stall_timeout,
+        store_logs=options.store_logs,
     )
 
 

@@ -31,10 +31,15 @@ def add(
     listing = command("list", "list the trainings in the cluster", "list_trainings")
     listing.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or a JSON array")
     logs = command("logs", "print the log of a training in the cluster")
-    logs.add_argument("name", metavar="NAME")
+    logs.add_argument("name", metavar="NAME", help="a training, even a deleted one, or STORAGE/NAME")
     pod = "such as ps-0 (default: the one that failed, or worker-0; several with -f)"
     logs.add_argument("replica", nargs="?", metavar="POD", help=pod)
     logs.add_argument("--tail", type=script_options.count, metavar="N", help="only the last lines")
+    logs.add_argument("--since", type=script_options.seconds, metavar="TIME", help="only the last 90s, 10m or 1h")
+    logs.add_argument("--timestamps", action="store_true", help="begin each line with its time")
+    earlier = logs.add_mutually_exclusive_group()
+    earlier.add_argument("-p", "--previous", action="store_true", help="the stored log from before the last restart")
+    earlier.add_argument("--attempt", type=script_options.count, metavar="N", help="the stored log of one attempt")
     logs.add_argument("-f", "--follow", action="store_true", help="stream logs and progress, and exit with the result")
     download = command("download", "download a training's final weights and the files that its script wrote")
     download.add_argument("name", metavar="NAME", help="a training, even a deleted one, or STORAGE/NAME as a URL")
@@ -46,7 +51,7 @@ def add(
     for name, summary in (
         ("suspend", "remove a training's pods, after a last checkpoint if it saves them"),
         ("resume", "resume a suspended training"),
-        ("delete", "delete a training and its pods, but not its checkpoints or results"),
+        ("delete", "delete a training and its pods, but not its checkpoints, results or record"),
     ):
         command(name, summary).add_argument("name", metavar="NAME")
     return submit
@@ -56,7 +61,10 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option = submit.add_argument
     switch = partial(option, action=argparse.BooleanOptionalAction)
     script_options.add_file(submit, given, "a script (.py), or a DistributedTraining in YAML")
-    option("--storage", metavar="URL", help="pvc://, s3://, gs:// or az:// location of code, checkpoints and results")
+    option(
+        "--storage", metavar="URL", help="pvc://, s3://, gs:// or az:// location of code, checkpoints, results and logs"
+    )
+    switch("--store-logs", help="keep the output in the training's record, which is the default")
     shared = "mount this folder from the storage's volume in every worker"
     option("--shared-dir", action="append", metavar="DIR", help=shared)
     script_options.add_checkpoint_interval(submit)

@@ -42,6 +42,7 @@ EXAMPLES = (
     "  paceline submit train.py -f    send this folder to the cluster, train there and follow the logs\n"
     "  paceline download train        fetch the results of a training that was submitted with --storage\n"
     "  paceline top digits -n team    show the progress and stragglers of a training in the cluster\n"
+    "  paceline describe train        say what has happened to a training: each incident, its cause and its cost\n"
     "  paceline report                write an HTML report of the newest run in ./runs\n"
 )
 # The modules of each extra that a command may declare with `set_defaults(extra=...)`. These are only those without
@@ -170,6 +171,9 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     top.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or one JSON object")
     top.add_argument("--web", action="store_true", help="print the URL of the live page")
     top.set_defaults(command=_top)
+    describe = commands.add_parser("describe", parents=[selector], help="print a training's incidents and their cost")
+    describe.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or one JSON object")
+    describe.set_defaults(command=_describe)
     trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
     trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
     trace.set_defaults(command=_trace)
@@ -181,7 +185,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "runs",
         nargs="*",
         metavar="RUN",
-        help="a run folder (default: the newest in ./runs), a training in the cluster, or its checkpoint location",
+        help="a run folder (default: the newest in ./runs), a training in the cluster, or STORAGE/NAME",
     )
     report.add_argument("-n", "--namespace", help="namespace of the training (default: from kubectl's context)")
     report.add_argument("--context", metavar="NAME", help=cluster_options.CONTEXT_HELP)
@@ -403,6 +407,19 @@ def _report(options: argparse.Namespace) -> int:
         compare(runs, options.output)
     else:
         report(runs[0], options.output)
+    return 0
+
+
+def _describe(options: argparse.Namespace) -> int:
+    from paceline.cli import report_sources
+    from paceline.cli.describe_command import describe
+
+    if options.training is not None:
+        describe(report_sources.find(options.training, options.namespace, _kubectl(options)), options.output)
+    elif options.namespace is None:
+        describe(_run_of(), options.output)
+    else:
+        raise SpecError([f"-n {options.namespace}: also give the name of a training in that namespace"])
     return 0
 
 

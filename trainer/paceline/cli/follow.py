@@ -35,7 +35,13 @@ class _CannotStart(Exception):
 
 
 def follow(
-    client: Client, name: str, replicas: Sequence[str] = (), tail: int | None = None, fetches_results: bool = False
+    client: Client,
+    name: str,
+    replicas: Sequence[str] = (),
+    tail: int | None = None,
+    fetches_results: bool = False,
+    since: int | None = None,
+    timestamps: bool = False,
 ) -> int:
     """Follow a training, and return the exit code. With `fetches_results`, download those that its pods hold."""
     display = _Display()
@@ -56,7 +62,7 @@ def follow(
                 held.poll(state)
 
         try:
-            training = client.follow(name, on_line, on_status, replicas, tail)
+            training = client.follow(name, on_line, on_status, replicas, tail, since=since, timestamps=timestamps)
         except _CannotStart as error:
             fix = f"submit it again with --replace, or remove it with: {command(client, 'delete', name)}"
             _say(f"{name} cannot start: {error}; {fix}")

@@ -25,6 +25,7 @@ from paceline.diagnosis.reports.loss_curves import LossCurves
 from paceline.diagnosis.reports.sections import Facts, Section
 from paceline.diagnosis.reports.sources.run_folders import ObservedRun, Run
 from paceline.diagnosis.reports.sources.training_source import Snapshot
+from paceline.diagnosis.reports.story import run_story, story_section
 from paceline_core import modes
 from paceline_core.errors import SpecError
 from paceline_core.result import Failure, Restart, Result
@@ -71,6 +72,7 @@ def page(run: Run) -> tuple[str, int]:
         tone=_tone(snapshot, facts),
         headline=_headline(snapshot, facts, result),
         tiles=_tiles(facts),
+        story=story_section.section(run_story.read(run.folder, name, result)),
         failure=_failure(run, result.error),
         sections=[*filter(None, [sections.account(facts)]), *_sections(snapshot, facts), *_machine(run, facts)],
         environment=_environment(run, result, training),

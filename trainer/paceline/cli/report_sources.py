@@ -1,31 +1,52 @@
-"""Resolve an argument of `paceline report` to a run folder, downloading a cluster's saved report if necessary."""
+"""Resolve an argument of `paceline report` or `describe` to a run folder, downloading a record if necessary."""
 
-from paceline.client import Client, reports
-from paceline.client.api import Api
+from paceline.base.terminal import slow_work, standard_streams
+from paceline.client import records
+from paceline.client.api import TRAININGS, Api
 from paceline.client.kubectl import Kubectl
-from paceline.client.pod_settings import VOLUME_SCHEME
+from paceline.client.records import Record
 from paceline.client.selection import NAME
-from paceline.diagnosis.reports.sources import run_folders, saved_reports
+from paceline.client.training_info import TrainingInfo
+from paceline.diagnosis.reports.sources import run_folders
 from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
-from paceline_core.manifest.checkpoint_policy import is_in_object_store
 
 
 def find_run(name: str, namespace: str | None, kubectl: Kubectl) -> Run:
-    """Return the run for a run folder, a checkpoint location or a training's name. Raises SpecError."""
-    is_saved = namespace is None and saved_reports.is_saved_in(name)
-    if namespace is None and not is_saved and (run := run_folders.at(name)) is not None:
+    """Return the run for a run folder, a storage address or a training's name. Raises SpecError."""
+    found = find(name, namespace, kubectl)
+    if isinstance(found, Run):
+        return found
+    api, training = found
+    record = Record.of_training(training)
+    if record is None:
+        raise SpecError([f"{name}: has saved no report: {records.NO_RECORD}; use `paceline describe {name}`"])
+    return download(record, api)
+
+
+def find(name: str, namespace: str | None, kubectl: Kubectl) -> Run | tuple[Api, TrainingInfo]:
+    """Return the training with this name if the cluster has it, and otherwise a run folder. Raises SpecError."""
+    is_address = "://" in name or (namespace is None and records.is_address(name))
+    if namespace is None and not is_address and (run := run_folders.at(name)) is not None:
         return run
-    if name.startswith(VOLUME_SCHEME):
-        return reports.of_volume(Api(kubectl, namespace), name)
-    if is_in_object_store(name) or is_saved:
-        return saved_reports.to_run(saved_reports.read(name))
+    if is_address:
+        record = Record.of_address(name)
+        return download(record, Api(kubectl, namespace) if record.needs_cluster else None)
     no_folder = f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"
     if not NAME.fullmatch(name):
         raise SpecError([no_folder])
     try:
-        client = Client(Api(kubectl, namespace).namespace, kubectl.chosen_context)
-        training = client.get(name)
+        api = Api(kubectl, namespace)
+        resource = api.get(TRAININGS, name)
+        if resource is not None:
+            return api, TrainingInfo(resource)
+        record = records.of_deleted(api, name)
     except SpecError as error:
         raise SpecError([str(error) if namespace else f"{no_folder}, and {error}"]) from None
-    return reports.of_training(client.api, training)
+    return download(record, api)
+
+
+def download(record: Record, api: Api | None) -> Run:
+    """Download a record into ./runs. Raises SpecError."""
+    with slow_work.announce(f"reading {record.location.url}", standard_streams.say):
+        return record.download(api)

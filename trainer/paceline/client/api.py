@@ -68,9 +68,12 @@ class Api:
         with self._explained("delete", kind):
             self.kubectl.output("delete", "--raw", self.path(kind, name) + query)
 
-    def log(self, pod: str, container: str, tail: int | None) -> str:
-        """Return a container's log, or its last lines."""
+    def log(
+        self, pod: str, container: str, tail: int | None, since: int | None = None, timestamps: bool = False
+    ) -> str:
+        """Return a container's log, or only its last lines, or those of the last `since` seconds."""
         query = f"?container={container}" + ("" if tail is None else f"&tailLines={tail}")
+        query += ("" if since is None else f"&sinceSeconds={since}") + ("&timestamps=true" if timestamps else "")
         with self._explained("get", "pods/log"):
             return self.kubectl.output("get", "--raw", f"{self.path('pods', pod)}/log{query}")
 

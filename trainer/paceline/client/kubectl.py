@@ -100,7 +100,7 @@ class Kubectl:
         ):
             assert run.stdout is not None, "it is a pipe"
             try:
-                yield from iter(partial(run.stdout.read, PIECE), b"")
+                yield from iter(partial(os.read, run.stdout.fileno(), PIECE), b"")
                 run.wait()
             finally:
                 run.kill()

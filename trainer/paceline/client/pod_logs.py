@@ -1,4 +1,4 @@
-"""Stream the logs of a training's pods, with one `kubectl logs` for each container, as pods come and go."""
+"""Read the logs of a training's pods, or stream them with one `kubectl logs` for each container."""
 
 import queue
 import re
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from paceline.client import code_delivery
 from paceline.client.api import Api, Object
 from paceline.client.kubectl import KubectlError
+from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.launch import Role
@@ -25,6 +26,33 @@ DRAIN_SECONDS = 10.0  # How long the last lines may take once the training has e
 TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\S+")
 BUFFERED_LINES = 1000
 LONGEST_LINE = 1 << 20  # Bytes. The rest of a longer line is dropped.
+
+
+class NoPod(SpecError):
+    """The error for the log of a pod that does not exist, or has not started."""
+
+
+@dataclass(frozen=True)
+class LogOptions:
+    """The part of the earlier output to show: the last `tail` lines of the last `since` seconds. None means all."""
+
+    tail: int | None = None
+    since: int | None = None
+    timestamps: bool = False  # Each line begins with its time.
+
+
+def read(api: Api, training: TrainingInfo, replica: str, options: LogOptions) -> str:
+    """Return the log of one pod. Raises NoPod or KubectlError."""
+    name = training.name
+    pod = api.get("pods", f"{name}-{replica}")
+    if pod is None:
+        saved = (training.resource["spec"].get("checkpoint") or {}).get("to")
+        fix = f"`paceline report {name}` fetches the saved lines" if saved else "name a pod that exists"
+        raise NoPod([f"{name} is {training.phase} and has no pod {replica}; {fix}"])
+    containers = started(pod)
+    if not containers:
+        raise NoPod([f"{replica} of {name} has not started ({training.message}); wait for it with --follow"])
+    return api.log(pod["metadata"]["name"], containers[-1][0], options.tail, options.since, options.timestamps)
 
 
 def selector(training: str) -> str:
@@ -68,13 +96,13 @@ class LogStreams(AbstractContextManager["LogStreams"]):
         api: Api,
         training: Object,
         replicas: Sequence[str],
-        tail: int | None,
+        options: LogOptions,
         on_line: Callable[[str, str], object],
     ) -> None:
         self._api = api
         self._metadata = training["metadata"]
         self._replicas = _chosen(training, replicas)
-        self._tail = tail
+        self._options = options
         self._on_line = on_line
         self._streams: dict[tuple[str, str], _Stream] = {}  # By pod UID and container.
         self._lines = queue.Queue[tuple[_Stream, bytes | None]](BUFFERED_LINES)  # None ends a stream.
@@ -128,7 +156,7 @@ class LogStreams(AbstractContextManager["LogStreams"]):
                 stream = self._streams.setdefault((metadata["uid"], container), _Stream(replica))
                 if stream.process is None and not stream.is_final:
                     self._open(stream, metadata["name"], container, runs)
-        self._tail = None  # Pods that start later are shown whole.
+        self._options = LogOptions(timestamps=self._options.timestamps)  # Pods that start later are shown whole.
 
     def _open(self, stream: _Stream, pod: str, container: str, runs: bool) -> None:
         command = self._api.kubectl.command(
@@ -136,8 +164,9 @@ class LogStreams(AbstractContextManager["LogStreams"]):
         )
         if stream.latest:
             command.append(f"--since-time={stream.latest}")
-        elif self._tail is not None:
-            command.append(f"--tail={self._tail}")
+        else:
+            command += [] if self._options.tail is None else [f"--tail={self._options.tail}"]
+            command += [] if self._options.since is None else [f"--since={self._options.since}s"]
         stream.skips_until = stream.latest
         stream.is_final = not runs
         stream.process = subprocess.Popen(
@@ -166,7 +195,7 @@ class LogStreams(AbstractContextManager["LogStreams"]):
         # The kubelet's timestamps have a fixed width. Its own error messages have none.
         if TIMESTAMP.fullmatch(stamp) and stamp > stream.skips_until:
             stream.latest = max(stream.latest, stamp)
-            self._on_line(stream.replica, text)
+            self._on_line(stream.replica, f"{stamp} {text}" if self._options.timestamps else text)
 
 
 def _chosen(training: Object, replicas: Sequence[str]) -> Sequence[str]:

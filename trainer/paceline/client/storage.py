@@ -29,6 +29,7 @@ MOUNT = "/mnt/volume"
 CONTAINER = "files"
 MODULE = "paceline.launcher.volume_files"
 ALLOWS_ROOT = "allowsRoot"  # An added key of `like`: the pod may run as its image's user even if that is root.
+HAS_COPY = "hasCopy"  # Another added key: the training's pods have run the operator's copy of Paceline.
 PROGRAM = injection.program(MODULE)
 START_MINUTES = 10  # A node may have to pull the image.
 LIFE_SECONDS = 6 * 3600  # The pod ends by itself if this process is killed.
@@ -36,6 +37,7 @@ END_SECONDS = 60
 POLL_SECONDS = 0.5
 HOPELESS = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName", "CreateContainerConfigError")
 OLD_PYTHON = "-h' for more information"  # The last line of a Python that does not know -P.
+NO_COMMAND = "Paceline has no command"
 AS_USER = "its image would run as root: pass --run-as-user 1000, or --run-as-user 0 to allow root"
 POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSelector", "securityContext")
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
@@ -197,7 +199,8 @@ class Storage:
         except (PacelineError, OSError) as error:
             cause = str(error).removeprefix("kubectl: ").replace(self.folder, self.url)
             # The oldest images take any command for `report`.
-            if "Paceline has no command" in cause or (command != "report" and "has no saved report" in cause):
+            is_taken_for_report = command not in ("report", "record") and "has no saved report" in cause
+            if NO_COMMAND in cause or is_taken_for_report:
                 raise OldImage([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
             raise explained(self.url, cause) from None
 
@@ -269,6 +272,7 @@ class TemporaryPod:
         self.python: str | None = None
         self._api = api
         self._claim = claim
+        self._had_copy = bool(like.get(HAS_COPY))
         self._pod = _pod(claim, like)
         self._stack = stack
         try:
@@ -287,7 +291,9 @@ class TemporaryPod:
     def adapt_to(self, error: str) -> bool:
         """Return True if a command has failed for lack of Paceline or of `python`, and can now be tried again."""
         lacks_python = injection.NO_PYTHON.search(error) is not None
-        if self.python is None and (lacks_python or OLD_PYTHON in error or injection.NO_PACELINE.search(error)):
+        # A pod that got a copy has written a record, even if its image's own Paceline is too old to read one.
+        lacks_paceline = injection.NO_PACELINE.search(error) or (self._had_copy and f"{NO_COMMAND} record" in error)
+        if self.python is None and (lacks_python or OLD_PYTHON in error or lacks_paceline):
             # The API server adds the service account's pull secrets only to a pod that has none, such as the first.
             spec = self._pod["spec"] | server_pod.only(self._created["spec"], ("imagePullSecrets",))
             runtime = replace(operator_check.runtime(self._api), python=injection.OWN_PYTHON)
@@ -341,7 +347,8 @@ def _like(document: Object, pod: Object, main: Object) -> Object:
     """Return the parts of a pod spec that decide where a pod can run, and as whom."""
     container = server_pod.only(main, ("image", "imagePullPolicy", "securityContext"))
     allows_root = document["spec"]["workers"].get("launcher") == Launcher.COMMAND
-    return server_pod.only(pod, POD_FIELDS) | {"containers": [container], ALLOWS_ROOT: allows_root}
+    has_copy = {HAS_COPY: True} if allows_root or "injection" in (document.get("status") or {}) else {}
+    return server_pod.only(pod, POD_FIELDS) | {"containers": [container], ALLOWS_ROOT: allows_root} | has_copy
 
 
 def _pod(claim: str, like: Object) -> Object:

@@ -124,6 +124,7 @@ class Submission:
         resume_from: str | None = None,
         run_as_user: int | None = None,
         stall_timeout: float | None = None,
+        store_logs: bool | None = None,
     ) -> Self:
         """Return a copy with these settings.
 
@@ -136,7 +137,7 @@ class Submission:
             secrets: Secrets whose keys become the workers' environment variables.
             volumes: Claims for the workers to mount, each as CLAIM:/PATH or CLAIM:/PATH:ro.
             service_account: The pods' service account.
-            storage: pvc://CLAIM/FOLDER or an object store's URL, for code, checkpoints, reports and results.
+            storage: pvc://CLAIM/FOLDER or an object store's URL, for code, checkpoints, results and the record.
             checkpoint_every: The steps or the time between checkpoints, or 0 for none. With `storage`, the default is
                 10 minutes if the script can have checkpoints.
             resume: Continue from the checkpoints and files of an earlier training with this name.
@@ -149,6 +150,7 @@ class Submission:
             resume_from: Resume the stored training whose ID starts like this, instead of the newest.
             run_as_user: The pods' user ID. An image whose user is root needs one; 0 allows root.
             stall_timeout: The seconds after which a training whose ranks all stand still is restarted.
+            store_logs: False keeps the output out of the training's record.
         """
         document = deepcopy(self.manifest)
         if name is not None:
@@ -178,6 +180,8 @@ class Submission:
             fix = "give that training's --storage, and its ID from `paceline download NAME --list`"
             raise SpecError([f"--resume-from {resume_from!r}: is not a stored training; {fix}"])
         scripts.set_stall_timeout(document, stall_timeout)
+        if store_logs is not None:
+            document["spec"]["record"] = (document["spec"].get("record") or {}) | {"logs": store_logs}
         sharing.add(document, shared_dirs)
         _exclude_results(document, exclude_results)
         validation.training(document)

@@ -7,16 +7,19 @@ from pathlib import Path
 
 from paceline.base.terminal import slow_work, standard_streams
 from paceline.base.terminal.text import printable
-from paceline.client import pod_logs, waiting_pods
+from paceline.client import pod_logs, records, waiting_pods
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.creation import Creation
 from paceline.client.download import OnProgress
 from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import NO_LOGIN, Kubectl, KubectlError
+from paceline.client.pod_logs import LogOptions
+from paceline.client.records import Record
 from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
 from paceline.client.watch import Watch
+from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.results.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 from paceline_core.manifest.results_policy import Outcome
@@ -81,17 +84,19 @@ class Client:
         return sorted(map(TrainingInfo, self.api.items(TRAININGS)), key=lambda training: training.created)
 
     def logs(self, name: str, replica: str = "worker-0", tail: int | None = None) -> str:
-        """Return the log of one pod, such as worker-1 or ps-0, or only its last `tail` lines."""
+        """Return the log of one pod, such as worker-1 or ps-0, or only its last `tail` lines.
+
+        If the pod is gone, return the log of all its attempts from the training's record.
+        """
         training = self.get(name)
-        pod = self.api.get("pods", f"{name}-{replica}")
-        if pod is None:
-            saved = (training.resource["spec"].get("checkpoint") or {}).get("to")
-            fix = f"`paceline report {name}` fetches the saved lines" if saved else "name a pod that exists"
-            raise SpecError([f"{name} is {training.phase} and has no pod {replica}; {fix}"])
-        containers = pod_logs.started(pod)
-        if not containers:
-            raise SpecError([f"{replica} of {name} has not started ({training.message}); wait for it with --follow"])
-        return self.api.log(pod["metadata"]["name"], containers[-1][0], tail)
+        try:
+            return pod_logs.read(self.api, training, replica, LogOptions(tail))
+        except pod_logs.NoPod:
+            record = Record.of_training(training) if "record" in training.status else None
+            if record is None:
+                raise
+        chunks = record.log(self.api, LogQuery(replica, tail=tail))
+        return "".join(records.without_prefixes(chunk, False).decode(errors="replace") for chunk in chunks)
 
     def wait(self, name: str, timeout: float | None = None) -> TrainingInfo:
         """Return a training once it has succeeded or failed. Raises TimeoutError after `timeout` seconds."""
@@ -110,6 +115,9 @@ class Client:
         on_status: Callable[[TrainingInfo], object] = lambda _: None,
         replicas: Sequence[str] = (),
         tail: int | None = None,
+        *,
+        since: int | None = None,
+        timestamps: bool = False,
     ) -> TrainingInfo:
         """Stream a training's logs, across restarts, and return it once it has succeeded or failed.
 
@@ -119,10 +127,14 @@ class Client:
             on_status: Called with the training after each poll.
             replicas: The pods to follow. By default, the first server, the first workers and one that fails.
             tail: The most lines to show of what each pod has already logged.
+            since: The seconds of that earlier output to show.
+            timestamps: Begin each line with its time.
         """
         training = self.get(name)
         with (
-            pod_logs.LogStreams(self.api, training.resource, replicas, tail, on_line) as streams,
+            pod_logs.LogStreams(
+                self.api, training.resource, replicas, LogOptions(tail, since, timestamps), on_line
+            ) as streams,
             closing(self._states(training)) as states,
         ):
             while not (training := next(states)).has_ended:

@@ -7,6 +7,9 @@ no orders. Either side may be the newer one, so both ignore fields that they do 
 The operator may also send PROBE with another pod's IP address. The entrypoint then tries to connect to that pod's link
 port, and answers with a `ProbeResult`. An older entrypoint ignores the line.
 
+A pod that writes to the training's record says so in its reports. If it is one of the record's witnesses, the operator
+sends it EVENTS with each change. A pod that takes no orders has a link only for that.
+
 An order is a pod annotation, which needs no key and survives the operator. Reports bypass the API server, or every pod
 would need a service account token. A container restart by the kubelet would need neither, but it backs off for up to
 five minutes, and an older trainer would restart into the attempt that has failed.
@@ -28,6 +31,9 @@ ADDRESS = PREFIX + "LINK"  # The variable with the address at which the entrypoi
 SHARED_MEMORY = PREFIX + "SHARED_MEMORY"  # The variable that names a folder of shared memory that no other pod uses.
 RELEASE = b"release\n"  # From the operator: the training has finished, so no restart will follow.
 PROBE = b"probe "  # From the operator. An IP address follows.
+EVENTS = b"events "  # From the operator. The JSON of `story.events.Events` follows.
+EVENTS_BYTES = 256 << 10
+POD_ID = PREFIX + "POD_ID"  # The variable with the pod's ID, in a pod that has a link but takes no orders.
 DETAILS_LENGTH = 1000
 # The variables that differ between attempts.
 VARIABLES = tuple(
@@ -85,6 +91,13 @@ class Exit(Message):
     seconds_ago: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)
 
 
+class RecordState(Message):
+    """The state of a pod's uploads to the training's record."""
+
+    behind_seconds: int = Field(default=0, ge=0, le=LONGEST_SECONDS)  # 0 while the uploads keep up.
+    problem: str = Field(default="", max_length=DETAILS_LENGTH)
+
+
 class Report(Message):
     """The state of a pod's processes: the attempt that they belong to, and their end unless they are running."""
 
@@ -92,6 +105,7 @@ class Report(Message):
     exit: Exit | None = None
     results: str = ""  # A results_policy.Outcome.
     results_details: str = Field(default="", max_length=DETAILS_LENGTH)  # A phrase that follows the pod's name.
+    record: RecordState | None = None  # None if the pod writes no record.
 
 
 class ProbeResult(Message):

@@ -55,7 +55,7 @@ class ProcessSettings:
     metrics: str = "127.0.0.1:0"  # Serves /metrics and /trace, and also /status on the control server.
     tls: str | None = None  # Folder with this process's ca.pem, cert.pem and key.pem; None with transport Insecure.
     output: str | None = None  # Folder for the weights, the arrival log and the step log.
-    report: str | None = None  # Without `output`: a folder for the status and recent steps, which the pod saves.
+    report: str | None = None  # A folder for the timeline, the status and recent steps, which the pod records.
     results: str | None = None  # The folder or URL to which the pod saves its results.
     weights: str | None = None  # Without `output`: a folder for the final weights, which the pod saves.
     termination_log: str | None = None  # File for the termination message, as in Kubernetes.

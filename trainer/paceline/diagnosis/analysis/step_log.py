@@ -64,11 +64,11 @@ def _fields(worker: int, row: ReportedStep) -> list[object]:
     return [*first, row.reason, *map(row.phases.get, PHASES, repeat(0.0)), *last]
 
 
-def recent_rows(path: Path) -> bytes:
-    """Return a step log's header and the whole rows in its last RECENT_BYTES."""
+def recent_rows(path: Path, most: int | None = None) -> bytes:
+    """Return a step log's header and the whole rows in its last `most` bytes, by default RECENT_BYTES."""
     with path.open("rb") as file:
         header = file.readline()
-        begin = os.fstat(file.fileno()).st_size - RECENT_BYTES
+        begin = os.fstat(file.fileno()).st_size - (most or RECENT_BYTES)
         if begin > len(header):
             file.seek(begin)
             file.readline()

@@ -4,7 +4,7 @@ import statistics
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import groupby, islice
@@ -39,10 +39,11 @@ class StepHistory:
     """The step history of a running training.
 
     Connection threads queue values, and the thread of an HTTP request merges them into the curves and renders those.
-    Recording therefore never blocks on rendering.
+    Recording therefore never blocks on rendering. `on_steps` also gets each worker's reported steps.
     """
 
-    def __init__(self, workers: int) -> None:
+    def __init__(self, workers: int, on_steps: Callable[[int, Sequence[ReportedStep]], None] | None = None) -> None:
+        self._on_steps = on_steps
         self._follows = workers <= MAX_FOLLOWED
         self._began = 0.0  # Set on first use.
         self._curves = StepCurves(workers, rounds=False)
@@ -59,6 +60,8 @@ class StepHistory:
     def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
         """Record a worker's steps since its last report, and the values that its script reported."""
         now = self._now()
+        if self._on_steps is not None:
+            self._on_steps(worker, rows)
         if rows and self._follows:
             self._pending.append((("latency", worker), now, statistics.fmean(row.latency for row in rows)))
             self._pending.append((("staleness", worker), now, statistics.fmean(row.staleness for row in rows)))

@@ -13,17 +13,22 @@ from paceline.base import json_text
 from paceline.base.files import private_writing
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind, Header
+from paceline.diagnosis.analysis import step_log
 from paceline.diagnosis.observe.analysis import EARLY_PERIOD
 from paceline.diagnosis.reports import code_profile, loss_curves
 from paceline.diagnosis.reports.sources.run_folders import STATUS
+from paceline.diagnosis.reports.story import timeline_recorder
 from paceline.diagnosis.reports.watch_page import WatchPage
 from paceline.diagnosis.telemetry import http_pages, metrics
 from paceline.launch.command.measured_job import MeasuredJob
-from paceline.launch.command.messages import PodEnd, RanksMessage, Verdict
+from paceline.launch.command.messages import PodEnd, RanksMessage, RecordFile, Verdict
 from paceline.training.control.acceptor import Acceptor
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.reporting import metric_series
 from paceline_core.status import Status
+
+FILE_LENGTH = 3 << 20  # Characters. With its escapes, such a file still fits in a frame.
+ROW_LENGTH = 4096  # Room for the step log's header.
 
 
 class CommandCoordinator:
@@ -92,6 +97,8 @@ class CommandCoordinator:
             report = channel.message(header, RanksMessage)
             if report.wants_verdict:
                 channel.reply(FrameKind.VALUE, self._job.order)
+            if report.wants_file:
+                channel.reply(FrameKind.VALUE, self._record_file(report.wants_file))
             with self._lock, suppress(OSError):  # The step log is only informational.
                 if report.problem:
                     self._job.add_problem(pod, report.problem)
@@ -103,6 +110,20 @@ class CommandCoordinator:
         with self._lock:  # The reply is sent before the main thread can see the last end, and close the connection.
             self._job.add_end(pod, end)
             channel.reply(FrameKind.VALUE, Verdict(self._job.explanation(), self._job.order.has_hung))
+
+    def _record_file(self, name: str) -> RecordFile:
+        """Return one of the files that a worker's pod stores in the record, because this pod may lack the storage."""
+        text = ""
+        if name == timeline_recorder.FILE:
+            text = self._job.timeline.encoded(continues_numbering=False).decode()
+        elif name == STATUS:
+            text = json_text.dumps(self._status().to_json())
+        elif name == code_profile.FILE:
+            text = json_text.dumps(self._code())
+        elif name == step_log.FILE and (folder := self._launch.output or self._launch.report):
+            with suppress(OSError):
+                text = step_log.recent_rows(Path(folder, name), FILE_LENGTH - ROW_LENGTH).decode(errors="replace")
+        return RecordFile(text if len(text) <= FILE_LENGTH else "")
 
     def _status(self) -> Status:
         with self._lock:

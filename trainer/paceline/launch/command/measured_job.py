@@ -18,6 +18,7 @@ from paceline.diagnosis.observe.log_reader import checked
 from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.reports import loss_curves
 from paceline.diagnosis.reports.loss_curves import LossCurves
+from paceline.diagnosis.reports.story import timeline_recorder
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.tracker import StallTracker
 from paceline.diagnosis.telemetry import metrics
@@ -45,6 +46,7 @@ class MeasuredJob:
     """
 
     def __init__(self, launch: ProcessSettings, instruments: Instruments) -> None:
+        self.timeline = timeline_recorder.of_process(launch)  # Of all starts of the ranks.
         self.commands: dict[str, CommandEnd] = {}  # By the pod's ordinal, which is its name as an observer.
         self.connections = Counter[int]()  # The open ones, by pod.
         self.order = Verdict()  # For the pods whose commands still run.
@@ -92,6 +94,7 @@ class MeasuredJob:
         self._pods[rank] = pod
         self._problems.pop(pod, None)
         self.statistics.add(rank, record, time.monotonic())
+        self.timeline.add_steps(rank, record.steps)
 
     def add_starting(self, pod: int, records: Sequence[StartRecord]) -> None:
         """Record the processes of a pod that have yet to train."""
@@ -118,6 +121,7 @@ class MeasuredJob:
             self._start.note = None
         elif text := self._start.update(starting, now, self._training()):
             standard_streams.say(f"paceline: {printable_lines(text, LONGEST)}")
+        self.timeline.save(continues_numbering=False)
         warning = self._warning()
         for text in (*job.measured.memory_warnings(), *([warning.message] if warning else [])):
             self._warn_once(text)
@@ -129,6 +133,7 @@ class MeasuredJob:
             self.statistics, self._pods, self.earlier_losses = self._trained
         self.poll()
         self.statistics.measured.end()
+        self.timeline.save(continues_numbering=False, is_final=True)
 
     def losses(self) -> LossCurves:
         """Return the losses of all starts of the ranks."""
@@ -169,6 +174,8 @@ class MeasuredJob:
         timeout = self._launch.stall_timeout
         waiting_to_start = self._waiting_to_start(starting) if timeout else {}
         job.find_stall(now, self._observers(), self.commands, waiting_to_start)
+        if job.stalls.current and job.stalls.latest:
+            self.timeline.stalled(job.stalls.latest.log_text())
         if timeout is None or job.hang is None or not self._sees_all(waiting_to_start.keys()):
             return
         ending = job.hang.ending(timeout)
@@ -225,12 +232,12 @@ class MeasuredJob:
         previous.measured.close()
         if self._pods:
             self._since = time.time()
-        launch = self._launch
+        folder = self._launch.output or self._launch.report
         log = StepLog(None)
         try:
-            log = StepLog(launch.output, is_bounded=True, waits=False)
+            log = StepLog(folder, is_bounded=True, waits=False)
         except OSError as error:
-            script_warnings.warn("%s cannot be written, so it has no steps: %s", launch.output, error.strerror)
+            script_warnings.warn("%s cannot be written, so it has no steps: %s", folder, error.strerror)
         losses = self.losses()
         self.statistics = self._new_statistics(group, log)
         if previous.measured.version:

@@ -36,7 +36,15 @@ class RanksMessage(Message, frozen=True):
     measured: RankRecord | None = None
     problem: str = ""
     starting: Annotated[tuple[StartRecord, ...], Meta(max_length=MAX_STARTING)] | None = None
-    wants_verdict: bool = False  # Only such a message gets a reply.
+    # Only a message with one of these gets a reply.
+    wants_verdict: bool = False
+    wants_file: str = ""  # The name of a file that the pod stores in the training's record.
+
+
+class RecordFile(Message, frozen=True):
+    """The coordinator's reply to `wants_file`. The text is empty if it has no such file."""
+
+    text: str = ""
 
 
 class PodEnd(Message, frozen=True):

@@ -5,6 +5,7 @@ relay's thread reads those, and sends what is new on one connection:
 
 1. A REPORT frame holds one record, the reason why the pod is not measured, or the processes that are still starting.
    It gets no reply. With a stall timeout, the period's last one asks for a verdict, which may say that the job hangs.
+   A pod that is a witness of the training's record also asks for the coordinator's files; see `record_files.py`.
 2. When the command has ended, the last records are followed by LEAVE, which holds the command's end.
 3. The coordinator replies to LEAVE with its explanation of the job's failure, if it has one, and `finish` returns that.
 
@@ -39,6 +40,7 @@ from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
 from paceline.launch.command.frozen_ranks import FrozenRanks
 from paceline.launch.command.messages import MAX_STARTING, Group, PodEnd, RankRecord, RanksMessage, Verdict
 from paceline.launch.command.pod_logs import PodLogs
+from paceline.launch.command.record_files import RecordFiles
 from paceline.launch.processes import tree
 from paceline.launch.processes.signals import start_without_signals
 from paceline_core.errors import PacelineError, SpecError
@@ -76,6 +78,7 @@ class Relay:
         self._stacks: dict[int, tuple[float, Any]] = {}  # By rank, with the time at which they were read.
         self._unsent = deque[RanksMessage](maxlen=BACKLOG)
         self._channel: Channel | None = None
+        self._record_files = RecordFiles(launch)
         self._problem = ""
         self._has_sent_problem = False
         self._search_at = time.monotonic() + SEARCH_SECONDS
@@ -204,6 +207,7 @@ class Relay:
             if end is None and self._launch.stall_timeout and not self.order.has_hung:
                 self._channel.send_json(report, RanksMessage(wants_verdict=True))
                 self.order = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)
+            self._record_files.fetch(self._channel, is_final=end is not None)
             if end is not None:
                 self._channel.send_json(control_link.header(self._launch, FrameKind.LEAVE), PodEnd(end))
                 self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)

@@ -170,6 +170,8 @@ def cluster_only(request: Request) -> list[str]:
         ignored.append("spec.gang")
     if spec.results is not None:
         ignored.append("spec.results")
+    if spec.record is not None:
+        ignored.append("spec.record")
     if spec.workers.replace_stragglers is not None:
         ignored.append("spec.workers.replaceStragglers")
     servers = spec.all_reduce if spec.ring else spec.server

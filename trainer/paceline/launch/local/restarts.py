@@ -20,8 +20,10 @@ from paceline.base.manifest.scripts import is_script
 from paceline.base.terminal.script_warnings import ScriptWarnings
 from paceline.base.terminal.text import own_command
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST
+from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.planned_kills import PlannedKills
 from paceline.launch.local.preflight import Request
+from paceline.launch.local.run_events import RunEvents
 from paceline.launch.local.run_options import OPTIONS
 from paceline.training.checkpoint.manifest import Manifest
 from paceline.training.checkpoint.storage import lookup
@@ -37,6 +39,7 @@ from paceline_core.failures.symptoms import HUNG
 from paceline_core.lifecycle import recovery
 from paceline_core.result import Restart
 from paceline_core.status import GoodputStatus
+from paceline_core.story.events import REPLACED, RESTARTED
 
 LOGS = "logs"
 # The failed process's own message does not show these.
@@ -54,6 +57,7 @@ class RunHistory:
         self.restarts = list[Restart]()
         self.warnings = ScriptWarnings()
         self.started = time.time()
+        self.events = RunEvents(request.folder, self.started)
         self.kills = PlannedKills(request.kills)
         self.first_request = request
         # Read the step now, because that checkpoint may later be deleted or truncated.
@@ -118,6 +122,7 @@ class RunHistory:
         if not end.is_worker:  # Its successor counts from zero.
             self._shortfalls = self.shortfalls(status or {})
         count = self._record(verdict, Restart(end.replica, end.text, True, None, self.seconds()))
+        self.events.add(end.replica, REPLACED, f"{end.replica}: {end.text}", end.traceback, verdict.counts)
         others = "continue" if self._spec.knobs.continues_without_worker or not end.is_worker else "wait for it"
         return f"{end.replica}: {end.text}. It is replaced ({count}); the others {others}"
 
@@ -165,6 +170,8 @@ class RunHistory:
         step = self.request.resumed_step
         count = self._record(verdict, Restart(end.replica, end.text, False, step, self.seconds()))
         self._shortfalls = self.shortfalls(status or {})
+        explained = found.message if found else f"{end.replica}: {end.text}"
+        self.events.add(end.replica, RESTARTED, explained, end.traceback, verdict.counts)
         retry_on_full_disk(
             lambda: archive_attempt(self.request.folder, self._attempt, checkpoints_of(self.request)), is_over
         )
@@ -233,7 +240,7 @@ def archive_attempt(folder: Path, attempt: int, checkpoints: CheckpointLocation)
     archive = folder / f"attempt-{attempt}"
     archive.mkdir(mode=private_writing.FOLDER, exist_ok=True)
     for path in folder.iterdir():
-        stays = path.name in (MANIFEST, OPTIONS, FOLDER) or path.name.startswith("attempt-")
+        stays = path.name in (MANIFEST, OPTIONS, EVENTS, FOLDER) or path.name.startswith("attempt-")
         if not stays and not kept.is_relative_to(path.resolve()):
             os.replace(path, archive / path.name)
     shutil.copyfile(folder / MANIFEST, archive / MANIFEST)

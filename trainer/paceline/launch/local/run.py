@@ -15,6 +15,7 @@ from paceline.base.files.buffering_log import retry_on_full_disk
 from paceline.base.manifest.redaction import masked
 from paceline.diagnosis.reports.formatting import counted
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST
+from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.display import Display
 from paceline.launch.local.failures import runner_failure
 from paceline.launch.local.preflight import Request, check, cluster_only
@@ -40,8 +41,8 @@ def run(request: Request, display: Display) -> int:
             return _run(request, display, umask)
         except SpecError:  # Nothing has started, for example because a port is in use.
             shutil.rmtree(request.folder / LOGS, ignore_errors=True)
-            (request.folder / MANIFEST).unlink(missing_ok=True)
-            (request.folder / OPTIONS).unlink(missing_ok=True)
+            for name in (MANIFEST, OPTIONS, EVENTS):
+                (request.folder / name).unlink(missing_ok=True)
             raise
 
 
@@ -50,6 +51,7 @@ def _run(request: Request, display: Display, umask: int) -> int:
     processes = RunProcesses(request, umask)
     own_path = secrets.token_urlsafe(12)
     display.start(_info(request, processes, own_path))
+    history.events.save()
     ignored = cluster_only(request)
     if ignored:
         display.note(f"ignored in a local run: {', '.join(ignored)}")

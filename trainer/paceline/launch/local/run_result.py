@@ -18,6 +18,7 @@ from paceline.launch.local.restarts import RunHistory
 from paceline.launch.local.run_processes import Interrupts
 from paceline_core.result import Failure, Result
 from paceline_core.status import Status
+from paceline_core.story.events import FAILED
 
 EXIT = {"Succeeded": 0, "Failed": 1, "Interrupted": 130}
 
@@ -55,6 +56,8 @@ class ResultWriter:
         if self._failure and result == "Failed":
             self._display.failure(self._failure)
         summary = self._summary(result, status, weights)
+        if cause := summary.error:
+            self._history.events.add(cause.replica, FAILED, summary.failure, cause.traceback)
         try:
             text = json_text.dumps(summary.to_json(), indent=1) + "\n"
             path = self._request.folder / "result.json"

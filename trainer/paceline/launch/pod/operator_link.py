@@ -17,7 +17,8 @@ from pathlib import Path
 from paceline.base.transport import listening, silent_peers
 from paceline.launch.processes.signals import start_without_signals
 from paceline_core.lifecycle import in_place
-from paceline_core.lifecycle.in_place import Action, Exit, Order, ProbeResult, Report
+from paceline_core.lifecycle.in_place import Action, Exit, Order, ProbeResult, RecordState, Report
+from paceline_core.lifecycle.launch import PREFIX
 from paceline_core.lifecycle.timeouts import Timeouts
 
 POLL_SECONDS = 0.1
@@ -28,18 +29,30 @@ LONGEST_LINE = 256  # bytes
 CONNECT_SECONDS = 20.0  # An operator that can reach a new pod connects within this time.
 SEND_SECONDS = 1.0
 SILENT_MILLISECONDS = 30_000  # A link is broken if a report stays unacknowledged for this long.
+OnEvents = Callable[[bytes], None]
 
 
 class OperatorLink:
     """One pod's orders and links. The main thread calls the methods, and a thread of its own serves the connections.
 
     The entrypoint waits for a restart only if an operator has connected. Under an older operator, or one that cannot
-    reach the pod, it therefore exits with its processes.
+    reach the pod, it therefore exits with its processes. So does a pod without the `folder` of the orders.
+
+    `on_events` gets the JSON of the events that the operator sends for the training's record.
     """
 
-    def __init__(self, folder: Path, attempt: int, listener: socket.socket, timeouts: Timeouts) -> None:
+    def __init__(
+        self,
+        folder: Path | None,
+        pod_id: bytes,
+        attempt: int,
+        listener: socket.socket,
+        timeouts: Timeouts,
+        on_events: OnEvents | None = None,
+    ) -> None:
         self._folder = folder
-        self._greeting = (folder / in_place.ID_FILE).read_bytes().strip() + b"\n"
+        self._greeting = pod_id.strip() + b"\n"
+        self._on_events = on_events
         self._listener = listener
         self._timeout = timeouts.operator_return
         self._expected_by = time.monotonic() + CONNECT_SECONDS
@@ -55,18 +68,21 @@ class OperatorLink:
 
     def grace_to_stop(self) -> float | None:
         """Return the seconds that the running processes have to exit, or None if they are not ordered to stop."""
-        order = read_order(self._folder)
+        order = read_order(self._folder) if self._folder else None
         is_stop = order is not None and order.action is Action.STOP and order.attempt == self._report.attempt
         return order.grace if order and is_stop else None
 
     def may_restart(self) -> bool:
         """Return True if an operator may still order a restart."""
         with self._lock:
-            return not self._is_over and (bool(self._links) or self._unlinked_at is not None)
+            was_linked = bool(self._links) or self._unlinked_at is not None
+            return self._folder is not None and not self._is_over and was_linked
 
     def await_operator(self, is_terminating: Callable[[], bool]) -> None:
         """Wait for the first connection, if the pod has only just started."""
-        while not (self.may_restart() or self._is_over or is_terminating()) and time.monotonic() < self._expected_by:
+        while self._folder and time.monotonic() < self._expected_by:
+            if self.may_restart() or self._is_over or is_terminating():
+                return
             time.sleep(POLL_SECONDS)
 
     @property
@@ -77,16 +93,19 @@ class OperatorLink:
     def report(self, ended: Exit | None = None, results: str = "", details: str = "") -> None:
         """Report the end of the processes, which later reports repeat, or the state of their results."""
         ended = ended or self._report.exit
-        details = details[: in_place.DETAILS_LENGTH]
-        self._publish(Report(attempt=self._report.attempt, exit=ended, results=results, results_details=details))
+        self._publish(exit=ended, results=results, results_details=details[: in_place.DETAILS_LENGTH])
+
+    def report_record(self, state: RecordState) -> None:
+        """Report the state of the pod's uploads to the record. Any thread may call this."""
+        self._publish(record=state)
 
     def await_restart(self, is_terminating: Callable[[], bool]) -> Order | None:
         """Return the order to start the next attempt, or None if none comes."""
         attempt = self._report.attempt
-        while not is_terminating() and self.may_restart() and not self._is_abandoned():
+        while self._folder and not is_terminating() and self.may_restart() and not self._is_abandoned():
             order = read_order(self._folder)
             if order is not None and order.action is Action.START and order.attempt > attempt:
-                self._publish(Report(attempt=order.attempt))
+                self._publish(attempt=order.attempt, exit=None, results="", results_details="")
                 return order
             time.sleep(POLL_SECONDS)
         return None
@@ -103,8 +122,9 @@ class OperatorLink:
             since = max(self._reported_at, self._unlinked_at or 0.0)
             return not self._links and time.monotonic() > since + self._timeout
 
-    def _publish(self, report: Report) -> None:
+    def _publish(self, **changes: object) -> None:
         with self._lock:
+            report = self._report.model_copy(update=changes)
             if report == self._report:
                 return
             if self._report.exit is None:
@@ -152,18 +172,22 @@ class OperatorLink:
 
     def _read(self, connection: socket.socket, unread: dict[socket.socket, bytes]) -> bool:
         """Handle what has arrived. Return False if the connection has ended or has broken the protocol."""
+        longest = in_place.EVENTS_BYTES if connection in self._links else LONGEST_LINE
         try:
-            data = connection.recv(LONGEST_LINE)
+            data = connection.recv(longest)
         except OSError:
             return False
         *lines, unread[connection] = (unread[connection] + data).split(b"\n")
-        is_open = bool(data) and len(unread[connection]) <= LONGEST_LINE
+        is_open = bool(data) and len(unread[connection]) <= longest
         with self._lock:
             for line in lines:
                 if connection in self._links and line.startswith(in_place.PROBE):
                     if self._probing.acquire(blocking=False):
                         request = connection, line.removeprefix(in_place.PROBE)
                         threading.Thread(target=self._probe, args=request, name="probe", daemon=True).start()
+                elif connection in self._links and line.startswith(in_place.EVENTS):
+                    if self._on_events is not None:
+                        self._on_events(line.removeprefix(in_place.EVENTS))
                 elif connection in self._links:
                     self._is_over = self._is_over or line + b"\n" == in_place.RELEASE
                 elif hmac.compare_digest(line + b"\n", self._greeting):
@@ -182,21 +206,33 @@ class OperatorLink:
         connection.close()
 
 
-def of_pod(environment: Mapping[str, str]) -> OperatorLink | None:
-    """Return the link of the pod with this environment, or None if the pod does not restart in place."""
+def of_pod(environment: Mapping[str, str], on_events: OnEvents | None = None) -> OperatorLink | None:
+    """Return the link of the pod with this environment, or None if it neither restarts in place nor writes a record."""
     if in_place.FOLDER not in environment:
-        return None
+        return _without_orders(environment, on_events) if on_events else None
     folder = Path(environment[in_place.FOLDER])
     order = read_order(folder)
     if order is None:
         _cannot_restart(f"{folder} has no valid order")
         return None
     try:
+        pod_id = (folder / in_place.ID_FILE).read_bytes()
         listener = listening.listen(environment[in_place.ADDRESS])
-        return OperatorLink(folder, order.attempt, listener, Timeouts.from_environment(environment))
+        return OperatorLink(folder, pod_id, order.attempt, listener, Timeouts.from_environment(environment), on_events)
     except OSError as error:
         _cannot_restart(error)
         return None
+
+
+def _without_orders(environment: Mapping[str, str], on_events: OnEvents) -> OperatorLink | None:
+    """Return a link that only serves the record, or None. The record then lacks this pod's copy of the events."""
+    with suppress(KeyError, OSError):
+        pod_id = environment[in_place.POD_ID].encode()
+        attempt = int(environment[PREFIX + "ATTEMPT"])
+        return OperatorLink(
+            None, pod_id, attempt, listening.listen(environment[in_place.ADDRESS]), Timeouts(), on_events
+        )
+    return None
 
 
 def read_order(folder: Path) -> Order | None:

@@ -31,6 +31,7 @@ TICK_SECONDS = 0.25
 DRAIN_SECONDS = 1.0
 TERMINATION_LOG = PREFIX + "TERMINATION_LOG"
 TEMPORARY_FOLDERS = ("/tmp", "/dev/shm")  # noqa: S108 - A pod can write to the second even with a read-only root.
+OnLines = Callable[[str, Sequence[bytes]], None]  # Takes a process's name and its lines, without their ends.
 
 
 class PodProcesses:
@@ -55,8 +56,17 @@ class PodProcesses:
         self.children: list[Child] = []
         self.was_ordered = False  # They were ordered to stop before any of them failed.
 
-    def start(self, command: Sequence[str], environments: Sequence[Mapping[str, str]], captures: bool) -> None:
-        """Start a process for each environment. Unless it `captures` their output, they inherit it. Raises OSError."""
+    def start(
+        self,
+        command: Sequence[str],
+        environments: Sequence[Mapping[str, str]],
+        captures: bool,
+        on_lines: OnLines | None = None,
+    ) -> None:
+        """Start a process for each environment. Raises OSError.
+
+        Unless it `captures` their output, they inherit it. Otherwise `on_lines` gets each line that the pod's log does.
+        """
         self._unmodified_file = self._temporary_file()
         shared = {SUPERVISOR: str(os.getpid()), UNMODIFIED_FILE: str(self._unmodified_file or "")}
         pipe = subprocess.PIPE if captures and not os.isatty(1) else None  # A script with a terminal keeps it.
@@ -69,8 +79,8 @@ class PodProcesses:
             process = subprocess.Popen(words, env=variables, stdout=pipe, stderr=pipe)
             child = Child(name, process, Path(variables[TERMINATION_LOG]) if TERMINATION_LOG in variables else None)
             self.children.append(child)
-            child.output.copy(process.stdout, partial(_write_lines, sys.stdout.fileno()))
-            child.output.copy(process.stderr, partial(_write_lines, sys.stderr.fileno()))
+            child.output.copy(process.stdout, partial(_write_lines, sys.stdout.fileno(), name, on_lines))
+            child.output.copy(process.stderr, partial(_write_lines, sys.stderr.fileno(), name, on_lines))
             for early in tuple(self._received):  # Forward the signals that arrived while the child was starting.
                 child.signal(early)
 
@@ -179,7 +189,9 @@ class PodProcesses:
         return None
 
 
-def _write_lines(descriptor: int, lines: list[bytes]) -> None:
+def _write_lines(descriptor: int, name: str, on_lines: OnLines | None, lines: list[bytes]) -> None:
     """Write to the pod's log, which shows only finished lines."""
+    if on_lines is not None:
+        on_lines(name, lines)
     with suppress(OSError):
         RawStream(descriptor).write(b"".join(line + b"\n" for line in lines))

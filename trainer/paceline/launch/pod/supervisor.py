@@ -3,7 +3,7 @@
 The supervisor forwards signals, reaps orphans, starts one process per GPU if the replica has several, and exits with
 the code of the first process that fails. If the pod restarts in place, it reports that failure to the operator instead,
 and starts the processes again for the next attempt.
-With `checkpoint.to`, it also saves the processes' last log lines and the training's report there. With
+If the training has storage, it writes their output to the training's record. With
 `spec.results`, it keeps their results. If a newer pod takes over that storage, it kills its processes and exits.
 
 An attempt restores the working directory, runs the processes, and stores what they leave. A restart in place keeps the
@@ -21,7 +21,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -47,13 +47,14 @@ from paceline.launch.results.unfinished_files import TICK_NANOSECONDS
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
 from paceline_core.lifecycle import default_variables, in_place
-from paceline_core.lifecycle.in_place import Exit
+from paceline_core.lifecycle.in_place import Exit, RecordState
 from paceline_core.lifecycle.launch import PREFIX, ProcessSettings, Role, local_environments
+from paceline_core.manifest import record_policy
 from paceline_core.manifest.launcher import Launcher
 from paceline_core.manifest.results_policy import HOLD_SECONDS, Outcome
 
 if TYPE_CHECKING:
-    from paceline.launch.pod.pod_report import PodReport
+    from paceline.launch.pod.pod_recorder import PodRecorder
 
 M_MMAP_THRESHOLD = -3  # malloc.h
 TERMINATED = 128 + signal.SIGTERM
@@ -109,7 +110,8 @@ class Supervisor:
         self._command = wrapped(command) if self._is_wrapped else command
         self._environments = environments
         self._environment = dict(os.environ)  # That of the current attempt.
-        self._link = operator_link.of_pod(self._environment)
+        self._recorder = _recorder(self._environment, self._report_record)
+        self._link = operator_link.of_pod(self._environment, self._recorder.add_events if self._recorder else None)
         self._results: PodResults | None = None  # From the first attempt on.
         self._outcome = ""
         self._is_preparing = False
@@ -134,6 +136,8 @@ class Supervisor:
             self._hold(self._results, ended)
         if self._link:
             self._link.close()
+        if self._recorder:
+            self._recorder.close()
         if self._outcome and not ended.code:
             failure.write_results(self._outcome, self._termination_log)
         return ended.code
@@ -154,24 +158,28 @@ class Supervisor:
             return self._run_fenced(fences)
 
     def _run_fenced(self, fences: FenceWatch) -> AttemptEnd:
+        variables = self._begin_record()
         try:
             self._watch_checkpoints(fences)
-            variables = self._prepare_results(fences)
+            variables |= self._prepare_results(fences)
         except (PacelineError, OSError) as error:
             return self._fail(error)
         processes = self._processes
-        report = _report(self._environment, processes)
         inherited = submitted_code.activated(self._environment)
         inherited = (inherited if self._is_wrapped else startup.environment(inherited)) | variables
-        inherited |= report.variables if report else {}
         environments = [{**inherited, **own} for own in self._environments]
         try:
-            processes.start(self._command, environments, captures=bool(report or self._results or self._link))
+            processes.start(
+                self._command,
+                environments,
+                captures=bool(self._recorder or self._results or self._link),
+                on_lines=self._recorder.add_lines if self._recorder else None,
+            )
         except OSError as error:
             processes.forward(signal.SIGTERM)
-            return self._save(AttemptEnd(cannot_run(self._command, error)), "")
-        if report:
-            report.start()
+            ended = AttemptEnd(cannot_run(self._command, error))
+            self._record_error(ended.code, f"{self._command[0]} cannot be run: {error.strerror}")
+            return self._save(ended, "")
         self._is_running = True
         cause = processes.wait(self._link.grace_to_stop if self._link else lambda: None, lambda: bool(fences.error))
         code = cause.code if cause else 0
@@ -181,6 +189,8 @@ class Supervisor:
             shutdown.end_descendants()
             return self._fail(superseded)
         was_terminated = self._is_terminating or processes.was_ordered
+        if self._recorder:
+            self._recorder.end(code, was_terminated, cause)
         if code and self._results and self._link:  # Only the operator knows whether this failure is the last.
             self._link.await_operator(lambda: self._is_terminating)
         may_stay = (code != 0 or processes.was_ordered) and self._can_stay()
@@ -191,8 +201,6 @@ class Supervisor:
         message = self._termination_message() or "".join(output.tail(QUOTED_OUTPUT) for output in outputs)
         if not ended.is_kept:
             ended = self._save(ended, message)
-        if report:
-            report.close(ended.code if ended.state is State.SUCCEEDED else code, was_terminated, cause)
         if self._link and ended.is_kept:  # Report first, or the pods that fail because of this one would be blamed.
             own_end = Exit(
                 code=code, message=message, was_ordered=processes.was_ordered, needs_new_pod=self._would_start_apart()
@@ -205,7 +213,24 @@ class Supervisor:
         """End the pod with this error. It stores nothing more, and waits for no restart."""
         failure.write(error, self._termination_log)
         say(f"paceline: {error}")
+        self._record_error(1, str(error))
         return AttemptEnd(1)
+
+    def _begin_record(self) -> dict[str, str]:
+        """Begin this attempt's part of the record, and return the variables for the processes."""
+        with suppress(LaunchError):  # The pod's process reports the same error.
+            if self._recorder and (launch := ProcessSettings.from_environment(self._environment)):
+                return self._recorder.begin(launch)
+        return {}
+
+    def _record_error(self, code: int, message: str) -> None:
+        """Record that the pod fails because of an error of its own."""
+        if self._recorder:
+            self._recorder.fail(code, message)
+
+    def _report_record(self, state: RecordState) -> None:
+        if self._link:
+            self._link.report_record(state)
 
     def _describe(self, code: int, was_terminated: bool, is_kept: bool) -> AttemptEnd:
         is_worker = self._environment.get(PREFIX + "ROLE") == Role.WORKER
@@ -263,6 +288,8 @@ class Supervisor:
             if not ended.code:
                 failure.write(error, self._termination_log)
             say(f"paceline: {error}")
+            if not ended.code:
+                self._record_error(1, str(error))
             return AttemptEnd(ended.code or 1, ended.state)
         return ended
 
@@ -335,13 +362,14 @@ def _starts_own_ranks(environment: Mapping[str, str]) -> bool:
     return environment.get(PREFIX + "ROLE") == Role.WORKER and workers.get("launcher") == Launcher.COMMAND
 
 
-def _report(environment: Mapping[str, str], processes: PodProcesses) -> "PodReport | None":
-    """Return the pod's saved report, or None if the training has no `checkpoint.to`."""
-    if not (json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}).get("to"):
+def _recorder(environment: Mapping[str, str], on_state: Callable[[RecordState], None]) -> "PodRecorder | None":
+    """Return the pod's recorder, or None if it writes no record. Only a pod with storage imports that code."""
+    checkpoint = json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}
+    if record_policy.VARIABLE not in environment and not checkpoint.get("to"):
         return None
-    from paceline.launch.pod import pod_report
+    from paceline.launch.pod import pod_recorder
 
-    return pod_report.of_pod(environment, processes)
+    return pod_recorder.of_pod(environment, on_state)
 
 
 def _return_freed_buffers() -> None:

@@ -11,21 +11,27 @@ import secrets
 import shutil
 import sys
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from paceline.diagnosis.reports.sources import saved_reports
+import msgspec
+
+from paceline.launch.record import report_files, stored_logs, stored_record
+from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.results import result_files, stored_trainings
 from paceline.training.checkpoint.storage import lookup
 from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of
-from paceline_core.errors import PacelineError, UsageError
+from paceline_core.errors import PacelineError, SpecError, UsageError
+from paceline_core.story.events import Events
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run the command with the standard streams, and return its exit code."""
     try:
-        sys.stdout.buffer.writelines(run(arguments, sys.stdin.buffer))
+        for data in run(arguments, sys.stdin.buffer):
+            sys.stdout.buffer.write(data)
+            sys.stdout.buffer.flush()  # The client may be following a log.
     except PermissionError as error:
         print(f"{error.strerror}: use the same runAsUser as the training", file=sys.stderr)
         return 1
@@ -41,7 +47,11 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
         case ["put", path, sha256]:
             _put(Path(path), sha256, source)
         case ["report", training]:
-            yield _report(training)
+            yield _packed(report_files.read(training))
+        case ["record", folder, events]:
+            yield _packed(report_files.read(folder, msgspec.json.decode(events, type=Events)))
+        case ["record-log", folder, query]:
+            yield from _log(folder, msgspec.json.decode(query, type=LogQuery))
         case ["newest-checkpoint", training]:
             location = lookup.place_of(training).at_once()
             location.check_usable()
@@ -99,11 +109,20 @@ def _put(path: Path, sha256: str, source: IO[bytes]) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def _report(training: str) -> bytes:
-    """Return a training's saved report as a tar."""
+def _log(location: str, query: LogQuery) -> Iterator[bytes]:
+    record = stored_record.find(location)
+    if record is None:
+        fix = "give the storage followed by the training's name; for one from before 0.5.0, use `paceline report`"
+        why = "no pod has stored anything there yet" if stored_record.is_record_folder(location) else fix
+        raise SpecError([f"{location}: has no stored logs; {why}"])
+    return stored_logs.read(record, query)
+
+
+def _packed(files: Mapping[str, bytes]) -> bytes:
+    """Return a report's files as a tar."""
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
-        for name, data in saved_reports.read(training).items():
+        for name, data in files.items():
             member = tarfile.TarInfo(name)
             member.size = len(data)
             tar.addfile(member, io.BytesIO(data))

@@ -6,6 +6,7 @@ from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.reports.story import timeline_recorder
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.training.checkpoint.record import CheckpointRecord
 from paceline.training.control import worker_loss
@@ -38,7 +39,8 @@ class ControlPlane:
         self.snapshots = SnapshotStore() if launch.replaced else None
         self.checkpoints = CheckpointRecord(instruments)
         self.finiteness = FinitenessRecord(fails=spec.gradients.on_non_finite is OnNonFinite.FAIL)
-        self.history = StepHistory(launch.world_size)
+        self.timeline = timeline_recorder.of_process(launch)
+        self.history = StepHistory(launch.world_size, self.timeline.add_steps)
         folder = (launch.output or launch.report) if launch.is_control_server else None
         log = StepLog(folder, launch.in_place, launch.world_size, is_bounded=not launch.output)
         self.statistics = TrainingStatistics(Job.launched(launch), instruments, self.membership, self.history, log)

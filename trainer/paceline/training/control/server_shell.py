@@ -84,6 +84,7 @@ class ServerShell(ABC):
                 self.metrics.set(metrics.CONNECTED, self.membership.connected_workers())
                 self.plane.poll_absence()
                 self.stalls.poll(is_saving=not self.checkpoints.idle())
+                self._update_timeline()
                 self.membership.rest(QUIET_SECONDS if self._is_quiet() else TICK_SECONDS)
             if self.is_control_server and not self.termination:
                 self._warn_if_untrained()
@@ -91,15 +92,22 @@ class ServerShell(ABC):
                 self.statistics.reached(restored.manifest.step)
         finally:
             self.plane.end()
+            self._update_timeline(is_final=True)
             self._write_output()
             if self.launch.report:
-                with suppress(OSError):  # The saved report is only informational.
+                with suppress(OSError):  # The record is only informational.
                     self._write_status(Path(self.launch.report), retries=False)
             self.checkpoints.close()
             self.acceptor.close()
             self._close()
             web.shutdown()
             web.server_close()
+
+    def _update_timeline(self, is_final: bool = False) -> None:
+        tracker = self.stalls.tracker
+        if tracker.current and tracker.latest:
+            self.plane.timeline.stalled(tracker.latest.log_text())
+        self.plane.timeline.save(continues_numbering=not self.plane.unmodified, is_final=is_final)
 
     def _is_quiet(self) -> bool:
         """Return True if no worker can be waiting for the next poll: all train in a ring that saves nothing."""

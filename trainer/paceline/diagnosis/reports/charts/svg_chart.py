@@ -63,6 +63,16 @@ class Cell:
 
 
 @dataclass(frozen=True)
+class Period:
+    """One part of a band, in the unit of its axis. `part` selects its CSS class, and `title` is its tooltip."""
+
+    start: float
+    end: float
+    part: str
+    title: str
+
+
+@dataclass(frozen=True)
 class Chart:
     """An SVG chart with its caption and legend."""
 
@@ -79,8 +89,12 @@ def lines(
     formatter: Formatter,
     unit: str = "s",
     restarts: Sequence[float] = (),
+    mark_name: str = "restart",
 ) -> Chart:
-    """Return a line chart. `unit` is that of the x axis and of `restarts`. `formatter` formats values for tooltips."""
+    """Return a line chart. `formatter` formats values for tooltips.
+
+    `unit` is that of the x axis and of `restarts`, which the legend calls `mark_name`. Curves may share a name.
+    """
     frame = _Frame(across, up, unit)
     stretched = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none" overflow="visible">'
     elements = [
@@ -91,9 +105,28 @@ def lines(
         *map(frame.curve, curves),
         "</svg>",
     ]
-    legend = [(c.style, c.name) for c in curves] if len(curves) > 1 else []
-    legend += [("restart", "restart")] if restarts else []
+    names = list(dict.fromkeys((c.style, c.name) for c in curves))
+    legend = names if len(names) > 1 else []
+    legend += [("restart", mark_name)] if restarts else []
     return of_elements(caption, "plot", HEIGHT, [*elements, *frame.stops(curves, formatter)], legend)
+
+
+def band(
+    caption: str, across: Scale, periods: Sequence[Period], marks: Mapping[int, float], legend: Mapping[str, str]
+) -> Chart:
+    """Return one row of periods, later ones on top. Each of the `marks` links to the incident with its number."""
+    elements = []
+    for period in periods:
+        left, right = (across.place(time) * WIDTH for time in (period.start, period.end))
+        elements.append(_rect(left, CELL, right - left, CELL, f"p-{period.part}", period.title))
+    for number, time in marks.items():
+        x = across.place(time) * WIDTH
+        elements.append(f'<line class="restart" x1="{x:.2f}%" x2="{x:.2f}%" y1="{CELL - 4}" y2="{2 * CELL}"/>')
+        elements.append(f'<a href="#incident-{number:d}">{_text(x, CELL - 7, str(number), "", "middle")}</a>')
+    for value, text in across.ticks:
+        x = across.place(value) * WIDTH
+        elements.append(_text(x, 2 * CELL + 16, text, "tick across", "end" if x > NEAR_THE_END else "middle"))
+    return of_elements(caption, "plot", 2 * CELL + BOTTOM, elements, _of_parts(legend))
 
 
 def rows(caption: str, bars: Sequence[Bar], formatter: Formatter, legend: Mapping[str, str] | None = None) -> Chart:

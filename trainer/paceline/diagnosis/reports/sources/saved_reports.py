@@ -1,9 +1,10 @@
-"""Read the report that a training's pods save beside its checkpoints, and turn it into a local run folder.
+"""Turn the files of a cluster's report into a local run folder, and read those that earlier releases have saved.
 
-Under `checkpoint.to`, NAME/reports/ID has the files of one attempt, and NAME/reports/latest holds the newest ID. Each
-pod writes REPLICA.json, and if it fails also REPLICA.failed.json, which its replacement leaves alone. The control
-server adds the manifest, the history of the earlier attempts, the final status, the sampled stacks and the most recent
-steps. NAME/reports/UID.fence is not part of a report; see `base/storage/fence.py`.
+`launch/record/report_files.py` collects these files from a record. Before there were records, pods saved them beside
+the checkpoints: NAME/reports/ID has the files of one attempt, and NAME/reports/latest holds the newest ID. Each pod
+wrote REPLICA.json, and if it failed also REPLICA.failed.json, which its replacement left alone. The control server
+added the manifest, the history of the earlier attempts, the final status, the sampled stacks and the most recent steps.
+NAME/reports/UID.fence is not part of a report; see `base/storage/fence.py`.
 """
 
 import hashlib
@@ -24,14 +25,20 @@ from paceline.diagnosis.reports import code_profile, steps_csv
 from paceline.diagnosis.reports.sources import run_folders
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST, RESULT, STATUS, Run
 from paceline.diagnosis.reports.status_answer import Answer, read_part
+from paceline.diagnosis.reports.story import timeline_recorder
+from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline_core.errors import SpecError, StoreRefused, StoreUnreachable
 from paceline_core.failures import ends, policy
 from paceline_core.failures.conclusion import failure_of
 from paceline_core.failures.ends import End
-from paceline_core.lifecycle.launch import ProcessSettings, pods_of
+from paceline_core.failures.states import Explanation, FailureCause
+from paceline_core.lifecycle.launch import pods_of
 from paceline_core.result import Failure, Restart, Result
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from paceline_core.status import Status
+from paceline_core.story import events
+from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events, Incident
+from paceline_core.text_length import TEXT_LENGTH
 
 FOLDER = "reports"
 LATEST = "latest"
@@ -39,11 +46,11 @@ HISTORY = "history.json"
 ATTEMPT = re.compile(r"[0-9a-f]{32}")
 PROCESS = re.compile(r"[a-z]{1,20}-[0-9]{1,6}")
 SHARED_FILES = (MANIFEST, HISTORY, STATUS, steps_csv.FILE, code_profile.FILE)
+STORY_FILES = (EVENTS, timeline_recorder.FILE)  # Only a record has these.
 MAX_BYTES = 64 << 20  # Per file.
-MAX_RESTARTS = 1000
 MESSAGE_LENGTH = 500
 GREATEST_TIME = 1e11
-NO_FAILURE = "no pod has recorded a failure, as after an eviction, a lost node, a suspension or scaling"
+NO_REPORT = "has no saved report"
 
 
 def _failure(value: object) -> Failure | None:
@@ -81,34 +88,6 @@ class History(msgspec.Struct):
     restarts: tuple[Restart, ...] = ()
 
 
-def fields_of(cause: End) -> dict[str, object]:
-    """Return the fields of a pod's record that describe its root cause."""
-    process = cause.process
-    return {
-        "failure": {"replica": cause.replica, "message": cause.message, "traceback": cause.traceback},
-        "victim": cause.lost_peer,
-        "details": {"line": process.line, "lacked": process.lacked, "untested_torch": process.untested_torch},
-        "time": cause.time,
-    }
-
-
-def next_history(location: str, launch: ProcessSettings, now: float) -> bytes:
-    """Return the history for a control server that starts now, from the newest report of the same training."""
-    history = History(launch.run_id, launch.training_id, now)
-    with suppress(SpecError):  # There is no report yet, or it is unreadable.
-        files = read(location)
-        before = _history(files)
-        if before and before.attempt == launch.training_id:
-            history = before
-        elif before and launch.run_id and before.run_id == launch.run_id:
-            result = _result(files, None)
-            cause = result.error or Failure("", NO_FAILURE)
-            restart = Restart(cause.replica, cause.message[:MESSAGE_LENGTH], False, None, now - before.started)
-            history.started = before.started
-            history.restarts = (*result.restarts, restart)[-MAX_RESTARTS:]
-    return msgspec.json.encode(history)
-
-
 def is_saved_in(folder: str) -> bool:
     """Return True if a local folder is a training's checkpoint folder with a report, or one attempt's report."""
     path = Path(folder)
@@ -139,7 +118,9 @@ def read(location: str) -> dict[str, bytes]:
 def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
     """Write a report's files as a folder in ./runs. `phase` is the operator's result, if known. Raises SpecError."""
     result = _result(files, phase)
-    contents = {name: files[name] for name in SHARED_FILES if name in files}
+    contents = {name: files[name] for name in (*SHARED_FILES, *STORY_FILES) if name in files}
+    if EVENTS in files:
+        contents[EVENTS] = msgspec.json.encode(_concluded(_events(files), result))
     contents[RESULT] = json_text.dumps(result.to_json()).encode()
     for records, suffix in zip(_records(files), ("log", "failed.log"), strict=True):
         for record in records:
@@ -165,10 +146,16 @@ def _result(files: Mapping[str, bytes], phase: str | None) -> Result:
         status = Status.from_json(bounded_reading.json_value(files.get(STATUS, b"")))
     except ValueError:  # The control server has left no status.
         status = Status(workers=())
+    told = _events(files)
+    phase = phase or told.result or None
     error = None
     if phase != "Succeeded" and (failed := [end for record in records if (end := record.end())]):
         error = failure_of(policy.decide(failed, training.spec, policy.Policy(), policy.History()), status, {})
-    outcome = phase or ("Failed" if error else _outcome(records, len(pods_of(training.spec))))
+    # The coordinator of a command stores nothing.
+    pods = training.spec.workers.replicas if training.spec.runs_command else len(pods_of(training.spec))
+    outcome = phase or ("Failed" if error else _outcome(records, pods))
+    if EVENTS in files:
+        return _result_of_record(outcome, training, status, told, records, error)
     if (history := _history(files)) is None:  # Releases up to 0.4.0 have stored none.
         return Result.of(outcome, training.metadata.name, status, error=error)
     restarts = list(history.restarts)
@@ -178,6 +165,54 @@ def _result(files: Mapping[str, bytes], phase: str | None) -> Result:
     restarts += [Restart(e.replica, e.message[:MESSAGE_LENGTH], seconds=(e.time or 0) - history.started) for e in lost]
     seconds = max([0.0, *(record.time - history.started for record in records if record.time)])
     return Result.of(outcome, training.metadata.name, status, history.started, seconds, restarts, error)
+
+
+def _result_of_record(
+    outcome: str,
+    training: DistributedTraining,
+    status: Status,
+    told: Events,
+    records: Sequence[PodRecord],
+    error: Failure | None,
+) -> Result:
+    started = min((attempt.started for attempt in told.attempts), default=0.0)
+    last = told.incidents[-1] if told.incidents else None
+    current = max((attempt.number for attempt in told.attempts), default=0)
+    if not told.result and last and (last.action, last.attempt) == (RESTARTED, current):
+        outcome = "Restarted"  # The next attempt has stored nothing yet.
+    if outcome == "Failed" and error is None and told.message:  # For example, it has exceeded its deadline.
+        culprit = last.replica if last and last.action == FAILED else "paceline"
+        error = Failure(
+            culprit, told.message, explanation=Explanation(FailureCause.UNKNOWN, told.message[:TEXT_LENGTH])
+        )
+    restarts = [
+        Restart(each.replica, each.message[:MESSAGE_LENGTH], each.action == REPLACED, None, each.time - started)
+        for each in told.incidents
+        if each.action != FAILED
+    ]
+    full = [index for index, restart in enumerate(restarts) if not restart.alone]
+    if full and status.checkpoint:
+        restarts[full[-1]] = msgspec.structs.replace(restarts[full[-1]], step=status.checkpoint.resumed_from)
+    ended = told.ended or max((record.time for record in records if record.time), default=None)
+    seconds = None if ended is None else max(0.0, ended - started)
+    return Result.of(outcome, training.metadata.name, status, started, seconds, restarts, error)
+
+
+def _events(files: Mapping[str, bytes]) -> Events:
+    try:
+        return msgspec.json.decode(files.get(EVENTS, b"{}"), type=Events)
+    except msgspec.DecodeError as error:
+        raise SpecError([f"{EVENTS} of the record is corrupt: {error}"]) from None
+
+
+def _concluded(told: Events, result: Result) -> Events:
+    """Return the events with the failure that has ended the training, if no message of the operator has it."""
+    if result.result != "Failed" or result.error is None or told.result or not told.attempts:
+        return told
+    time = min(GREATEST_TIME, told.attempts[0].started + (result.duration_seconds or 0.0))
+    error = result.error
+    last = Incident(time, told.attempts[-1].number, error.replica, FAILED, result.failure, traceback=error.traceback)
+    return events.merged(told, Events(incidents=(last,)))
 
 
 def _records(files: Mapping[str, bytes]) -> tuple[list[PodRecord], list[PodRecord]]:
@@ -232,4 +267,4 @@ def _read_file(location: str, name: str) -> bytes | None:
 
 
 def _none_in(location: str) -> SpecError:
-    return SpecError([f"{location}: has no saved report; give `checkpoint.to` followed by the training's name"])
+    return SpecError([f"{location}: {NO_REPORT}; give the storage location followed by the training's name"])

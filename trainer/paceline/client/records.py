@@ -1,0 +1,115 @@
+"""Read a training's record, or the report that an earlier release has saved: its report's files and its logs."""
+
+import io
+import os
+import re
+import tarfile
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+
+from paceline.client import pod_settings, storage
+from paceline.client.api import Api
+from paceline.client.results import Stored
+from paceline.client.storage import Location, OldImage
+from paceline.client.training_info import TrainingInfo
+from paceline.diagnosis.reports.sources import saved_reports
+from paceline.diagnosis.reports.sources.run_folders import Run
+from paceline.launch.record import layout, stored_record
+from paceline.launch.record.stored_logs import LogQuery
+from paceline_core.errors import SpecError
+from paceline_core.manifest import record_policy
+from paceline_core.story import events
+from paceline_core.story.events import Events
+
+PREFIX = re.compile(rb"^(\S+ )\S+ ", re.MULTILINE)  # A stored line's time, and its process.
+NO_RECORD = "it has no record, which needs --storage, or `record.to`, `results.to` or `checkpoint.to` in its spec"
+
+
+@dataclass(frozen=True)
+class Record:
+    """The folder of one record, or that of a training's name, which stands for its newest record.
+
+    `fallback` is the folder of the checkpoints, beside which an older trainer saves its report. `known` are the events
+    in the training's status, if it still exists.
+    """
+
+    location: Location
+    fallback: Location | None = None
+    known: Events = field(default_factory=Events)
+
+    @classmethod
+    def of_training(cls, training: TrainingInfo) -> "Record | None":
+        """Return the record of a training, or None if it has none. Raises SpecError."""
+        checkpoints = (training.resource["spec"].get("checkpoint") or {}).get("to")
+        folder = training.status.get("record", {}).get("location")
+        if not folder and checkpoints:  # An older operator does not say where it is.
+            folder = record_policy.location(checkpoints, training.name, training.uid)
+        if not folder:
+            return None
+        fallback = Location.of_policy(training.resource, "checkpoint") if checkpoints else None
+        return cls(Location.of_folder(training.resource, folder), fallback, events.of_status(training.status))
+
+    @classmethod
+    def of_address(cls, address: str) -> "Record":
+        """Return the record at a URL, or in a folder of this machine. Raises SpecError."""
+        url = pod_settings.check_storage_url(address, "the address") if "://" in address else os.path.abspath(address)
+        return cls(Location.of_url(url))
+
+    @property
+    def needs_cluster(self) -> bool:
+        """Return True if it is on a volume, which only a pod can read."""
+        return self.location.url.startswith(pod_settings.VOLUME_SCHEME)
+
+    def download(self, api: Api | None) -> Run:
+        """Download the story, the curves and the last lines into a folder in ./runs. Raises SpecError."""
+        try:
+            files = _files(api, self.location, "record", msgspec.json.encode(self.known).decode())
+        except SpecError as error:
+            is_missing = isinstance(error, OldImage) or saved_reports.NO_REPORT in str(error)
+            is_of_name = not stored_record.is_record_folder(self.location.url)
+            older = self.location if is_of_name and isinstance(error, OldImage) else self.fallback
+            if not is_missing or older is None:
+                raise
+            files = _files(api, older, "report")
+        return saved_reports.to_run(files, self.known.result or None)
+
+    def log(self, api: Api | None, query: LogQuery) -> Iterator[bytes]:
+        """Yield a pod's log in its stored form, in chunks of whole lines. Raises SpecError."""
+        rest = b""
+        with storage.opened(api, self.location) as store:
+            for data in store.stream("record-log", "", msgspec.json.encode(query).decode()):
+                lines, end, rest = (rest + data).rpartition(b"\n")
+                yield lines + end
+
+
+def of_deleted(api: Api, name: str) -> Record:
+    """Return the record of a deleted training. Raises SpecError unless it was submitted with --storage."""
+    stored = Stored.recorded(api, name)
+    if stored is None:
+        fix = f"`paceline list` shows them, and a deleted one is read from its folder, such as s3://BUCKET/{name}"
+        raise SpecError([f"there is no training {name} in namespace {api.namespace}; {fix}"])
+    return Record(stored.location)
+
+
+def without_prefixes(chunk: bytes, keeps_times: bool) -> bytes:
+    """Return stored lines as their processes have printed them, or with their times before them."""
+    return PREFIX.sub(rb"\1" if keeps_times else b"", chunk)
+
+
+def is_address(text: str) -> bool:
+    """Return True for a URL, and for a folder of this machine that holds a record or a saved report."""
+    has_record = os.path.isfile(os.path.join(text, record_policy.FOLDER, layout.LATEST))
+    is_record = stored_record.is_record_folder(os.path.abspath(text))
+    return "://" in text or has_record or is_record or saved_reports.is_saved_in(text)
+
+
+def _files(api: Api | None, location: Location, command: str, *arguments: str) -> dict[str, bytes]:
+    with storage.opened(api, location) as store:
+        data = store.run(command, "", *arguments)
+    try:
+        with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as tar:
+            return {member.name: file.read() for member in tar if member.isreg() and (file := tar.extractfile(member))}
+    except tarfile.TarError:
+        raise SpecError([f"{location.url}: the download was interrupted; try again"]) from None

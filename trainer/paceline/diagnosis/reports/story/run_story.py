@@ -1,0 +1,113 @@
+"""Read the story of a run folder, which a local run has written or `paceline report` has downloaded from a record.
+
+The folder's `EVENTS` has the attempts and incidents, and each attempt's folder has its timelines. Earlier releases and
+`paceline observe` write neither, so their story is rebuilt from the result and the step logs.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
+from itertools import count, takewhile
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.base.files import bounded_reading
+from paceline.base.terminal.text import printable
+from paceline.diagnosis.reports import steps_csv
+from paceline.diagnosis.reports.story import timeline_recorder
+from paceline.diagnosis.reports.story.timeline_recorder import FIRST_LOCAL_ATTEMPT, Sample, TimelineRecorder
+from paceline_core.errors import SpecError
+from paceline_core.result import Result
+from paceline_core.story import account
+from paceline_core.story.account import Story
+from paceline_core.story.events import (
+    FAILED,
+    LATEST,
+    MAX_INCIDENTS,
+    REPLACED,
+    RESTARTED,
+    Attempt,
+    Events,
+    Incident,
+)
+from paceline_core.story.timeline import Timeline
+
+EVENTS = "events.json"
+T = TypeVar("T")
+
+
+def read(folder: Path, name: str, result: Result) -> Story:
+    """Return the story of the training with this name, run folder and result. Raises SpecError."""
+    events = _decoded(folder, EVENTS, Events)
+    timelines = list(_timelines(folder, is_older=events is None))
+    started = _started(result)
+    events = events or events_of(result, started)
+    if not events.result and result.result != Result().result:
+        ended = None if started is None else _time(started + (result.duration_seconds or 0.0))
+        events = replace(events, result=result.result, message=result.failure, ended=ended)
+    return account.tell(name, events, timelines)
+
+
+def events_of(result: Result, started: float | None) -> Events:
+    """Return the events that a result implies, given its start as Unix time."""
+    if started is None:
+        return Events()
+    attempts = [Attempt(FIRST_LOCAL_ATTEMPT, started)]
+    incidents = []
+    for restart in result.restarts[-MAX_INCIDENTS:]:
+        time = _time(started + restart.seconds)
+        action = REPLACED if restart.alone else RESTARTED
+        incidents.append(Incident(time, attempts[-1].number, restart.replica, action, restart.message))
+        if not restart.alone:
+            attempts.append(Attempt(attempts[-1].number + 1, time))
+    if error := result.error:
+        time = _time(started + (result.duration_seconds or 0.0))
+        last = Incident(time, attempts[-1].number, error.replica, FAILED, result.failure, traceback=error.traceback)
+        incidents.append(last)
+    return Events(tuple(attempts), tuple(incidents))
+
+
+def _timelines(folder: Path, is_older: bool) -> Iterator[Timeline]:
+    """Yield the timelines of the archived attempts and of the latest one."""
+    archives = list(takewhile(lambda name: (folder / name).is_dir(), (f"attempt-{n}/" for n in count(1))))
+    for attempt, prefix in enumerate([*archives, ""], FIRST_LOCAL_ATTEMPT):
+        stored = _decoded(folder, prefix + timeline_recorder.FILE, list[Timeline])
+        if stored is None and is_older:
+            yield from _of_step_log(folder, prefix + steps_csv.FILE, attempt)
+        for timeline in stored or ():  # The processes of a local run do not know their attempt's number.
+            yield replace(timeline, attempt=attempt) if archives else timeline
+
+
+def _of_step_log(folder: Path, name: str, attempt: int) -> list[Timeline]:
+    recorder = None
+    for row in steps_csv.rows(folder, name):
+        with suppress(KeyError, ValueError):
+            time = steps_csv.number(row["time"], LATEST)
+            wall = steps_csv.number(row["wall"])
+            loss = float(row["loss"]) if row.get("loss") else None
+            sample = Sample(time, max(0, int(row["version"])), wall, steps_csv.number(row["latency"] or "0"), loss)
+            recorder = recorder or TimelineRecorder(attempt, max(0.0, time - wall))
+            recorder.add(max(0, int(row["worker"])), [sample])
+    return [recorder.timeline(continues_numbering=False)] if recorder else []
+
+
+def _started(result: Result) -> float | None:
+    with suppress(ValueError, OverflowError):  # A run that has not ended has no result.
+        return _time(datetime.fromisoformat(result.started or "").timestamp())
+    return None
+
+
+def _time(value: float) -> float:
+    """Return a Unix time within the range that can be shown. A run folder may come from anywhere."""
+    return value if 0 <= value <= LATEST else 0.0
+
+
+def _decoded(folder: Path, name: str, kind: type[T]) -> T | None:
+    data = bounded_reading.whole(folder, name, bounded_reading.MAX_JSON)
+    try:
+        return None if data is None else msgspec.json.decode(data, type=kind)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise SpecError([f"{folder / name}: cannot be read: {printable(str(error))}"]) from None

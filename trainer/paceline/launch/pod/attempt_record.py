@@ -1,0 +1,134 @@
+"""One pod's part of the record in one attempt: decide what it holds, and in which order that is uploaded."""
+
+import shutil
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from paceline.base import json_text
+from paceline.base.manifest.scripts import to_yaml
+from paceline.diagnosis.analysis import step_log
+from paceline.diagnosis.reports import code_profile
+from paceline.diagnosis.reports.story import timeline_recorder
+from paceline.launch.record import layout
+from paceline.launch.record.layout import State, Writer
+from paceline.launch.record.uploads import Uploads
+from paceline_core.failures.ends import End
+from paceline_core.lifecycle.launch import ProcessSettings, Role
+from paceline_core.manifest.record_policy import SCRATCH, WITNESSES, RecordSettings
+from paceline_core.spec import API_VERSION, KIND
+from paceline_core.story.events import Events
+from paceline_core.story.timeline import Timeline
+
+DETAILS_SECONDS = 300.0
+
+
+class AttemptRecord:
+    """The record of one pod's processes. The main thread calls `end`, and the uploading thread calls `upload`.
+
+    The process that has the training's measurements writes them to the folder `scratch`. That is the control server or,
+    under the launcher Command, a witness among the workers.
+    """
+
+    def __init__(self, settings: RecordSettings, launch: ProcessSettings) -> None:
+        spec = launch.spec
+        is_worker = launch.role is Role.WORKER
+        limit = (spec.workers.ranks if is_worker else 1) * (settings.log_limit_mib << 20)
+        self.uploads = Uploads(
+            settings.location, Writer(launch.attempt or 0, time.time_ns() // 10**6, launch.name), limit
+        )
+        self.is_witness = launch.name in WITNESSES
+        self.events = Events()
+        self.scratch: Path | None = None
+        if launch.is_control_server or (spec.runs_command and self.is_witness):
+            parent = SCRATCH if Path(SCRATCH).is_dir() else None  # An older operator does not mount it.
+            with suppress(OSError):  # Without a folder, the record has no curves.
+                self.scratch = Path(tempfile.mkdtemp(prefix="paceline-", dir=parent))
+        self._steps_folder = Path(launch.output) if launch.output and launch.is_control_server else self.scratch
+        self._has_logs = settings.logs
+        self._state = State(launch.node, settings.logs, _manifest(launch) if self.is_witness else "")
+        self._details_at = time.monotonic() + DETAILS_SECONDS
+        self.has_ended = False
+        self._last_details: dict[str, bytes] = {}  # From the end until they are stored.
+        self._end: tuple[str, bytes] | None = None  # The outcome and its file.
+        self._stored_end: tuple[str, bytes] | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Return True if the processes have ended, and everything is stored."""
+        has_stored_end = self.has_ended and self._end == self._stored_end and not self._last_details
+        return has_stored_end and self.uploads.is_stored(self._current_state())
+
+    def end(self, code: int, was_terminated: bool, cause: End | None) -> None:
+        """Record the pod's exit code, whether its processes were asked to exit, and the root cause of a failure."""
+        outcome = layout.STOPPED if was_terminated else layout.FAILED if code else layout.SUCCEEDED
+        fields: dict[str, object] = {"code": code, "terminated": was_terminated, "time": time.time()}
+        if cause is not None:
+            fields |= self._fields_of(cause)
+            outcome = layout.VICTIM if outcome == layout.FAILED and cause.is_victim else outcome
+        self._read_timelines()
+        self._last_details = self._details() or self._last_details
+        self._end = outcome, json_text.dumps(fields).encode()
+        self.has_ended = True
+        if self.scratch is not None:
+            shutil.rmtree(self.scratch, ignore_errors=True)
+
+    def upload(self) -> None:
+        """Upload one piece, and what else is due. The end follows the last line. Raises the store's errors."""
+        has_ended = self.has_ended
+        if not has_ended:
+            self._read_timelines()
+        self.uploads.store_piece(self._current_state(), time.time())
+        if not has_ended and time.monotonic() >= self._details_at:
+            self._details_at = time.monotonic() + DETAILS_SECONDS
+            if details := self._details():
+                self.uploads.store_details(details)
+        if has_ended and (end := self._end) != self._stored_end and end is not None and self.uploads.oldest is None:
+            self.uploads.store_end(*end)
+            self._stored_end = end
+        if has_ended and self._last_details:
+            self.uploads.store_details(self._last_details)
+            self._last_details = {}
+
+    def _current_state(self) -> State:
+        return replace(self._state, events=self.events)
+
+    def _read_timelines(self) -> None:
+        if self.scratch is None:
+            return
+        with suppress(OSError, msgspec.DecodeError):
+            timelines = msgspec.json.decode((self.scratch / timeline_recorder.FILE).read_bytes(), type=list[Timeline])
+            kept = tuple(each if self._has_logs else replace(each, stalls=()) for each in timelines)
+            self._state = replace(self._state, timelines=kept)
+
+    def _details(self) -> dict[str, bytes]:
+        files: dict[str, bytes] = {}
+        if self.scratch is None or self._steps_folder is None:
+            return files
+        for name in layout.DETAILS:
+            with suppress(OSError):
+                if name == step_log.FILE:
+                    files[name] = step_log.recent_rows(self._steps_folder / name)
+                elif self._has_logs or name != code_profile.FILE:  # Source text can hold secrets, as logs can.
+                    files[name] = (self.scratch / name).read_bytes()
+        return files
+
+    def _fields_of(self, cause: End) -> dict[str, object]:
+        """Return the fields of a `saved_reports.PodRecord` that describe a failure."""
+        process = cause.process
+        traceback = cause.traceback if self._has_logs else ""
+        return {
+            "failure": {"replica": cause.replica, "message": cause.message, "traceback": traceback},
+            "victim": cause.lost_peer,
+            "details": {"line": process.line, "lacked": process.lacked, "untested_torch": process.untested_torch},
+            "time": cause.time,
+        }
+
+
+def _manifest(launch: ProcessSettings) -> str:
+    spec = launch.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    return to_yaml({"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": launch.training}, "spec": spec})

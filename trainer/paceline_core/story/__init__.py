@@ -1,0 +1,1 @@
+"""The story of a training: its attempts and incidents, and the time that each incident has cost. Pure."""

@@ -1,0 +1,111 @@
+"""The events of a training, as the operator or a local run has decided them.
+
+The operator sends its events to some of the pods, which store them in the record. A local run writes them to its
+folder. They are stored data: a key must stay, a new field needs a default, and unknown keys are ignored.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from paceline_core.bounds import Count
+
+LATEST = 1e11  # The greatest Unix time, in the year 5138.
+MAX_INCIDENTS = 1000  # The latest ones are kept, and as many attempts.
+MESSAGE_LENGTH = 2000
+# What was done about an incident.
+RESTARTED = "restart"  # All processes were restarted.
+REPLACED = "replace"  # One process or pod was replaced, while the others kept running.
+FAILED = "fail"  # The training ended.
+WHOLE_TRAINING = "training"  # The scope of a failure in the status that affects all pods.
+
+Time = Annotated[float, Meta(ge=0, le=LATEST)]
+
+
+class Incident(Struct, frozen=True, omit_defaults=True):
+    """One failure, hang or loss of a node, and the action that was taken."""
+
+    time: Time  # When the action was decided.
+    attempt: Count
+    replica: str  # The pod or, in a local run, the process.
+    action: str
+    message: str = ""
+    reason: str = ""
+    node: str = ""
+    counted: bool = True  # It counts against `runPolicy.backoffLimit`.
+    # Only the pods or the local runner know the rest.
+    new_node: str = ""  # The node on which the replica ran next, if that is another one.
+    traceback: str = ""
+    log: str = ""  # The replica's last lines before the incident.
+
+
+class Attempt(Struct, frozen=True):
+    """The start of one attempt."""
+
+    number: Count
+    started: Time
+
+
+class Events(Struct, frozen=True, omit_defaults=True):
+    """The attempts and incidents of a training, oldest first, and its result once it has one."""
+
+    attempts: Annotated[tuple[Attempt, ...], Meta(max_length=MAX_INCIDENTS)] = ()
+    incidents: Annotated[tuple[Incident, ...], Meta(max_length=MAX_INCIDENTS)] = ()
+    result: str = ""
+    message: str = ""
+    ended: Time | None = None
+
+
+def merged(*parts: Events) -> Events:
+    """Return all events of these parts, each once. Where they disagree, the later part wins."""
+    attempts = {attempt.number: attempt for part in parts for attempt in part.attempts}
+    incidents = {(each.time, each.attempt, each.replica): each for part in parts for each in part.incidents}
+    concluded = next((part for part in reversed(parts) if part.result), Events())
+    return replace(
+        concluded,
+        attempts=tuple(attempts[number] for number in sorted(attempts))[-MAX_INCIDENTS:],
+        incidents=tuple(sorted(incidents.values(), key=lambda incident: incident.time))[-MAX_INCIDENTS:],
+    )
+
+
+def of_status(status: Mapping[str, Any]) -> Events:
+    """Return the events in a resource's status, which holds the current attempt and the last few failures."""
+    has_ended = status.get("phase") in ("Succeeded", "Failed") and "completionTime" in status
+    ended = _time(status["completionTime"]) if has_ended else None
+    failed_at = ended if status.get("phase") == "Failed" else None
+    attempts = (
+        (Attempt(max(0, status.get("attempt", 0)), _time(status["attemptTime"])),) if "attemptTime" in status else ()
+    )
+    incidents = tuple(_incident(failure, failed_at) for failure in status.get("failures", ()))
+    if not has_ended:
+        return Events(attempts, incidents[-MAX_INCIDENTS:])
+    message = status.get("message", "")[:MESSAGE_LENGTH]
+    return Events(attempts, incidents[-MAX_INCIDENTS:], status["phase"], message, ended)
+
+
+def _incident(failure: Mapping[str, Any], failed_at: float | None) -> Incident:
+    time = _time(failure["time"])
+    action = REPLACED
+    if failure["scope"] == WHOLE_TRAINING:
+        action = FAILED if time == failed_at else RESTARTED
+    return Incident(
+        time=time,
+        attempt=max(0, failure["attempt"]),
+        replica=failure["replica"],
+        action=action,
+        message=failure["message"][:MESSAGE_LENGTH],
+        reason=failure["reason"],
+        node=failure.get("node", ""),
+        counted=failure["counted"],
+    )
+
+
+def _time(text: str) -> float:
+    """Parse a timestamp. Users can edit a status, so an invalid one counts as 0."""
+    try:
+        return min(LATEST, max(0.0, datetime.fromisoformat(text).timestamp()))
+    except ValueError:
+        return 0.0
