@@ -1,13 +1,18 @@
-"""Every guarantee and every command of the README has a test. `tests.support.tiers` keeps those out of the sweep."""
+"""Every guarantee, incident and command of the README has a test. `tests.support.tiers` keeps those out of the sweep."""
 
 import re
 
-from tests.support.promises import README_COMMANDS, TESTS, guarantees, promised_tests
+from tests.support.promises import README_COMMANDS, SWEEP, TESTS, guarantees, incidents, promised_tests
 
 
 def test_every_guarantee_names_a_test():
     assert len(guarantees()) > 10
     assert [guarantee for guarantee, tests in guarantees().items() if not tests] == []
+
+
+def test_every_incident_names_a_test_that_ci_runs():
+    assert len(incidents()) > 10
+    assert [incident for incident, tests in incidents().items() if not promised_tests().intersection(tests)] == []
 
 
 def test_every_readme_command_has_a_test():
@@ -16,8 +21,13 @@ def test_every_readme_command_has_a_test():
     assert commands == set(README_COMMANDS)
 
 
-def test_files_of_promised_tests_exist():
-    assert [name for name in promised_tests() if not (TESTS / name.partition("::")[0]).is_file()] == []
+def is_defined(name: str) -> bool:
+    file, _, test = name.removesuffix(SWEEP).partition("::")
+    return (TESTS / file).is_file() and f"def {test.partition('[')[0]}(" in (TESTS / file).read_text()
+
+
+def test_named_tests_exist():
+    assert [name for name in promised_tests().union(*incidents().values()) if not is_defined(name)] == []
 
 
 def test_ci_runs_every_suite():

@@ -1,9 +1,10 @@
-"""The tests that CI must run: one for each guarantee in docs/limits.md, and one for each command in the README."""
+"""The tests that CI must run: those of the guarantees in docs/limits.md, of docs/what-if.md and of the README."""
 
 import re
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
+SWEEP = " (sweep)"
 INSTALL = "test_packaging.py::test_readme_install_runs_and_observes_a_script"
 README_COMMANDS = {
     "pip install '/path/to/paceline[trainer]'": INSTALL,
@@ -35,5 +36,14 @@ def guarantees() -> dict[str, list[str]]:
     return {guarantee: re.findall(r"`(\S+\.py::test_\S+)`", tests) for _, guarantee, tests, _ in rows}
 
 
+def incidents() -> dict[str, list[str]]:
+    """Return the tests of each row of docs/what-if.md. Those that CI does not run end in " (sweep)"."""
+    text = (TESTS.parent / "docs/what-if.md").read_text()
+    rows = [line.split("|") for line in text.splitlines() if re.match(r"\| (?!Incident )", line)]
+    pattern = rf"`(\S+\.py::test_\S+)`({re.escape(SWEEP)})?"
+    return {incident: [name + mark for name, mark in re.findall(pattern, tests)] for _, incident, *_, tests, _ in rows}
+
+
 def promised_tests() -> set[str]:
-    return set(README_COMMANDS.values()).union(MAIN, *guarantees().values())
+    named = set(README_COMMANDS.values()).union(MAIN, *guarantees().values(), *incidents().values())
+    return {name for name in named if not name.endswith(SWEEP)}
