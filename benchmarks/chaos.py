@@ -41,7 +41,7 @@ KINDS = {"kill": 56, "stop": 16, "cut": 18}  # and how many an hour has where th
 PIDFD_GETFD = 438  # Linux's number of this call
 PROMISED = ("Asynchronous", "AllReduce")
 MODES = tuple(os.environ.get("PACELINE_CHAOS_MODES", " ".join([*PROMISED, *PEERS, "Synchronous"])).split())
-PICTURE = Path(__file__).parents[1] / "docs/images/chaos.svg"
+PICTURE = Path(__file__).parents[1] / "build/benchmarks/chaos.svg"
 COLOURS = ("#98a3b3", "#2f6fde", "#e07b00", "#1c9a6c", "#c2379b", "#d1463d")
 STYLE = (
     "text { font: 13px sans-serif; fill: var(--c, #5c6675); } .grid { stroke: #d5dae1; } .stop { fill: transparent; } "
@@ -249,7 +249,7 @@ def rows() -> Iterator[str]:
         PICTURE.write_text(_drawn(curves))
     if len(measured) < len(MODES):
         yield "\ntorchft is not installed, and was not measured: benchmarks/peers.py says how."
-    yield f"\n![Training that was done, over time, with a fault every {EVERY_SECONDS:g} s](../docs/images/{PICTURE.name})"
+    yield f"\n![Training that was done, over time, with a fault every {EVERY_SECONDS:g} s]({PICTURE.name})"
 
 
 def _drawn(curves: Sequence[tuple[str, Sequence[tuple[float, float]]]]) -> str:

@@ -4,6 +4,9 @@ torchft as its README shows it: a replica group for each worker, a lighthouse, g
 Its times to wait are shortened, in its favour: by default it waits 5 s for who is silent, and 60 s for who might come.
 torchrun begins all again from a checkpoint of the last 10 s.
 
+On 2 CPUs their figures are no fair ranking: torchrun cannot restart 16 processes between two faults, and torchft's result
+varies widely, perhaps because of this setup.
+
 To be installed beside: `pip install torchft==0.2.0 opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1`.
 """
 
