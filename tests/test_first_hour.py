@@ -92,7 +92,7 @@ PROVED_OTHERWISE = {
 @pytest.mark.scalable
 @pytest.mark.timeout(700)
 def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
-    """The digits examples train for one epoch on three workers. Other tests cover fine-tuning and `observe`."""
+    """The digits examples train for one epoch on three workers. Other tests cover `observe`."""
     for example in shutil.copytree(ROOT / "manifests", tmp_path / "manifests").glob("examples/digits*.yaml"):
         document = yaml.safe_load(example.read_text())
         document["spec"]["workers"]["template"]["spec"]["containers"][0]["command"] += ["--epochs", "1"]
@@ -113,7 +113,7 @@ def test_tutorial_and_documented_commands_run_in_order(tmp_path: Path) -> None:
             continue
         if "runs/second" in arguments:
             shutil.copytree(tmp_path / "runs/first", tmp_path / "runs/second")
-        if not {"observe", "manifests/examples/fine-tuning.yaml"} & set(arguments):
+        if "observe" not in arguments:
             python(tmp_path, "-m", "paceline.cli", *arguments)
     if is_sweep():
         python(tmp_path, "-m", "paceline.cli", "run", "mine.yaml")
