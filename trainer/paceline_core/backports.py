@@ -67,6 +67,6 @@ else:
         return builtins.zip(first, islice(second, 1, None))
 
     def zip(*iterables: Iterable[Any], strict: bool = False) -> Iterator[tuple[Any, ...]]:
-        """Zip the iterables. `strict` is ignored, because it only checks what the tests on newer versions check."""
+        """Zip the iterables. `strict` is ignored here, and is enforced when the tests run on newer Pythons."""
         del strict
         return builtins.zip(*iterables)

@@ -27,7 +27,11 @@ SPREAD_SECONDS = 5.0  # After a fault, the other nodes get this long to show tha
 
 
 def classified(observed: Observed, failed: Sequence[End]) -> list[End]:
-    """Return the ends, with a failure on a marked node as a hardware fault, and a fault on most nodes as none."""
+    """Return the failures with `is_hardware` corrected by what the cluster shows.
+
+    A pod's own failure on a node that a health checker has marked is a hardware fault. An error that most nodes have at
+    once is not.
+    """
     nodes = {end.replica: observed.by_replica[end.replica].node for end in failed}
     faulty = {nodes[end.replica] for end in failed if end.is_hardware}
     is_common = is_widespread(len(faulty), len({pod.node for pod in observed.current if pod.is_worker and pod.node}))
@@ -54,7 +58,7 @@ def recent_faults(observed: Observed) -> int:
 
 
 def worded(observed: Observed, end: End, failed: Sequence[End]) -> End:
-    """Return a root cause with a reason and a message that say what is known about its hardware."""
+    """Return the root cause `end` with what is known about the hardware added to its reason and message."""
     if end.is_hardware:
         node = observed.by_replica[end.replica].node
         mark = f", which has {observed.marks[node]}" if node in observed.marks else ""
@@ -69,7 +73,10 @@ def worded(observed: Observed, end: End, failed: Sequence[End]) -> End:
 
 
 def after_failures(observed: Observed, failed: Sequence[End], restarts_all: bool) -> PersistedState:
-    """Return the state in which the nodes are broken that these failures, or their marks, show to be."""
+    """Return the state with the nodes that these failures implicate recorded as broken or to be avoided.
+
+    With `restarts_all`, the nodes that a health checker has marked are recorded as broken too.
+    """
     state = observed.state
     marked = {pod.node: pod for pod in observed.current if pod.node in observed.marks}
     for end in (end for end in failed if end.is_hardware):
@@ -86,7 +93,7 @@ def after_failures(observed: Observed, failed: Sequence[End], restarts_all: bool
 
 
 def after_waiting(observed: Observed, state: PersistedState) -> PersistedState:
-    """Return the state in which a worker that has found no other node in the start timeout may use the broken ones."""
+    """Return the state with broken nodes allowed again, if they kept a pod unscheduled for the start timeout."""
     if not any(record.is_broken for record in state.nodes):
         return state
     since = observed.now - observed.spec.run_policy.start_timeout_seconds
@@ -97,7 +104,7 @@ def after_waiting(observed: Observed, state: PersistedState) -> PersistedState:
 
 
 def waiting_advice(observed: Observed, pod: Pod) -> str | None:
-    """Return why a pod without a node may not use a broken one, and for how long, or None if it may use any."""
+    """Explain which broken nodes an unscheduled pod may not use, and for how long. Return None if there are none."""
     broken = [record.name for record in observed.state.nodes if record.is_broken and record.name in pod.excluded_nodes]
     if not (broken and pod.has_no_node):
         return None
@@ -106,7 +113,7 @@ def waiting_advice(observed: Observed, pod: Pod) -> str | None:
 
 
 def _link(observed: Observed, failed: Sequence[End]) -> list[Pod]:
-    """Return the known pods at the ends of a transfer that has failed, the one that has reported it last."""
+    """Return the pods at the two ends of a failed NCCL transfer: the peer, if known, and then the reporting pod."""
     end = next((end for end in failed if end.process.peer), None)
     if end is None:
         return []
@@ -116,7 +123,10 @@ def _link(observed: Observed, failed: Sequence[End]) -> list[Pod]:
 
 
 def _after_failed_transfer(observed: Observed, state: PersistedState, link: Sequence[Pod]) -> PersistedState:
-    """Note both ends. If one of them was at an earlier failed transfer too, leave that one."""
+    """Record the nodes at both ends of a failed transfer as suspects.
+
+    If one of them was already involved in a failed transfer, record that node as broken instead.
+    """
     seen = {each.name for each in state.nodes if each.sighting and each.sighting.symptom == BROKEN_LINK.name}
     if pod := next((pod for pod in link if pod.node in seen), None):
         return _left(observed, state, pod, f"transfers of {pod.replica} failed twice", is_broken=True)

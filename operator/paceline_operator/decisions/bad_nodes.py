@@ -38,7 +38,10 @@ def avoided(observed: Observed) -> tuple[str, ...]:
 
 
 def excluded(observed: Observed, role: Role = Role.WORKER) -> tuple[str, ...]:
-    """Return the nodes that new pods of a role may not use. A time that is too far off is from another clock."""
+    """Return the nodes that new pods of a role may not use.
+
+    An exclusion that ends too far in the future is ignored, because a wrong clock must have written it.
+    """
     now = observed.now
     return tuple(
         each.name
@@ -48,7 +51,7 @@ def excluded(observed: Observed, role: Role = Role.WORKER) -> tuple[str, ...]:
 
 
 def held_back(observed: Observed) -> list[Pod]:
-    """Return the pods that have found no node, and that exclude one which they could now use."""
+    """Return the unscheduled pods whose affinity still excludes a node that is allowed again."""
     waiting = [pod for pod in observed.current if pod.excluded_nodes and pod.has_no_node]
     return [pod for pod in waiting if not pod.excluded_nodes.issubset(excluded(observed, pod.role))]
 
@@ -66,7 +69,11 @@ def after_failures(observed: Observed, failed: Sequence[End]) -> PersistedState:
 
 
 def _after_likely_bug(observed: Observed, pod: Pod, end: End) -> PersistedState:
-    """Avoid the node only if the error has followed it, and neither the worker nor the step."""
+    """Record a GPU error that is usually a bug, and return the new state.
+
+    The node is avoided only if the error recurs on it, and has occurred neither for the same worker on another node nor
+    at the same step.
+    """
     state = observed.state
     latest = Sighting(end.process.symptom, pod.replica, end.step or 0)
     earlier = {r.name: r.sighting for r in state.nodes if r.sighting and r.sighting.symptom == latest.symptom}
@@ -108,7 +115,7 @@ def after_report(observed: Observed, state: PersistedState) -> PersistedState:
 
 
 def straggler_to_replace(observed: Observed) -> End | None:
-    """Return the record of the straggler that `workers.replaceStragglers` replaces now, or None."""
+    """Return an `End` for the straggler that `workers.replaceStragglers` should replace now, or None."""
     policy = observed.spec.workers.replace_stragglers
     pod = None if policy is None else _straggler(observed)
     if policy is None or pod is None or not _has_lasted(observed, observed.state):
@@ -140,7 +147,10 @@ def _workers(observed: Observed, ranks: frozenset[int]) -> list[Pod]:
 
 
 def _has_lasted(observed: Observed, state: PersistedState) -> bool:
-    """Return True if a report confirms the straggler after the full time. The passing of time alone does not."""
+    """Return True if a report has confirmed the straggler after the required time.
+
+    Elapsed time without a new report is not enough.
+    """
     if state.slow_pod is None or observed.reported_at is None:
         return False
     return observed.reported_at >= state.slow_pod.since + _slow_seconds(observed)

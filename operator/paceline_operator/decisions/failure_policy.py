@@ -68,7 +68,7 @@ def _lost_with_server(observed: Observed, failed: Sequence[End]) -> bool:
 
 
 def unrecorded(observed: Observed, pods: Sequence[Pod]) -> list[End]:
-    """Return the ends of the pods that have failed or are terminating, and are not yet recorded.
+    """Return an `End` for each pod that has failed or is terminating, unless its failure is already recorded.
 
     Workers that were already done are skipped, because a replacement would have nothing to do.
     """
@@ -126,7 +126,10 @@ def _judge(observed: Observed, failed: Sequence[End], history: History) -> Verdi
 
 
 def _replaced_together(observed: Observed, first: Verdict, history: History) -> list[Verdict]:
-    """Return the verdicts on the cause and on each other pod that is replaced alone. The rest is judged later."""
+    """Return `first`, and the verdict for each other failed pod that can be replaced individually.
+
+    The remaining failures are handled in a later reconciliation.
+    """
     verdicts = [first]
     restarts = history.restarts + first.counts
     for end in first.others:
@@ -138,7 +141,7 @@ def _replaced_together(observed: Observed, first: Verdict, history: History) -> 
 
 
 def _awaits_cause(observed: Observed, victim: End) -> bool:
-    """Return True if the pod that has made this one fail may yet show."""
+    """Return True if the decision should wait, because the failure that caused the victim's may still appear."""
     # A pod that ran out of memory shows that only when it exits, after it has stored its files.
     is_storing = any(observed.is_transferring(p) and not p.waits for p in observed.current)
     # A node that has just stopped answering is given up soon, and its pods are then the cause.
@@ -184,7 +187,7 @@ def _report_may_be_stale(observed: Observed, pod: Pod) -> bool:
 
 
 def _cause_of_victims(observed: Observed, victims: Sequence[Pod]) -> End | None:
-    """Return what the victims waited for: a lost node, a pod that is slow to start, or a missing pod. Else None."""
+    """Return the failure that the victims were waiting on: a lost node, a slow start or a missing pod, or None."""
     lost = next((p for p in observed.current if p.unreachable or p.node in observed.contacts.silent), None)
     if lost is not None:
         return End(lost.replica, pod_ends.NODE_LOST, f"{lost.replica}: its node is unreachable", is_disruption=True)
@@ -213,14 +216,14 @@ def check_missing(observed: Observed) -> Decision | None:
 
 
 def _record_disruption(observed: Observed, end: End, is_replaceable: bool) -> Decision:
-    """Record the loss of a pod that has no exit to wait for."""
+    """Record a disruption at once, for a pod that is gone or is about to be deleted."""
     return _record(observed, [policy.decide([end], observed.spec, Policy(), History(), lambda _: is_replaceable)])
 
 
 def _record(observed: Observed, verdicts: Sequence[Verdict], failed: Sequence[End] = ()) -> Decision:
-    """Record the verdicts' causes, the root cause first, and end the training if that is the verdict.
+    """Record each verdict's failure, the root cause first, and fail the training if the first verdict says so.
 
-    `failed` are all the ends that may say something about the hardware.
+    `failed` holds all failures that may be evidence of broken hardware.
     """
     verdicts = [replace(each, cause=bad_hardware.worded(observed, each.cause, failed)) for each in verdicts]
     first = verdicts[0]

@@ -1,12 +1,13 @@
-"""Decide what to do about a training's image: inject Paceline if it lacks it, or fail if it cannot work. Pure.
+"""Decide what to do about a training's image: inject Paceline if the image lacks it, or fail if it cannot work. Pure.
 
-Nothing tells in advance what an image contains, so its first pods run as if it had Paceline. If they fail for lack of
-it, the injection is recorded, and all pods are recreated within the same attempt. The record keeps a training on one
-runtime image, so that a replacement pod speaks the same protocol as the others after the operator is upgraded.
+*Injection* copies Paceline into each pod from Paceline's *runtime image*. The operator cannot know in advance what the
+user's image contains, so the first pods run as if it had Paceline. If they fail for lack of it, the injection is
+recorded, and all pods are recreated within the same attempt. The record keeps a training on one runtime image, so that
+a replacement pod speaks the same protocol as the others after the operator is upgraded.
 
-The launcher Command needs nothing from the image, so its pods get the copy from the start, with the copy's own Python,
-and its coordinator runs the runtime image. Only if that fails, as in a cluster to which nobody has pushed the runtime
-image, do they run as if their image had Paceline.
+The launcher Command needs nothing from the user's image, so its pods get the copy from the start, with the copy's own
+Python, and its coordinator runs the runtime image. Only if that fails, as in a cluster to which nobody has pushed the
+runtime image, do the pods run as if their image had Paceline.
 """
 
 import re
@@ -51,7 +52,10 @@ UNKNOWN_FIELD = re.compile(
 
 
 def from_the_start(observed: Observed) -> Decision | None:
-    """Record the injection of a training that starts with one, even while it is suspended. Return None otherwise."""
+    """Return the decision to inject Paceline before any pod is created, if the spec calls for that, or else None.
+
+    This also applies while the training is suspended.
+    """
     policy = observed.spec.inject_paceline
     if observed.state.injection is not None or policy is InjectPaceline.NEVER:
         return None
@@ -64,7 +68,7 @@ def from_the_start(observed: Observed) -> Decision | None:
 
 
 def without_copy(observed: Observed) -> Decision | None:
-    """Return the decision to try the image's own Paceline, or None if that is no option."""
+    """Return the decision to drop an optional injection and use the image's Paceline, or None if that cannot be."""
     state = observed.state
     has_run = state.joined or state.attempt or state.lost_pods  # Then the copy works, and the problem may pass.
     if state.injection is None or not state.injection.is_optional or has_run:
@@ -73,7 +77,7 @@ def without_copy(observed: Observed) -> Decision | None:
 
 
 def check(observed: Observed) -> Decision | None:
-    """Return the decision about pods whose image keeps them from starting, or None if there are none."""
+    """Return the decision about pods that cannot start because of their image, or None if there are none."""
     if outdated := outdated_pods(observed):
         return clear(observed, outdated)
     if not slow_starts.can_retry(observed):
@@ -168,7 +172,7 @@ def _start_problem(pod: Pod) -> tuple[str, str]:
 
 
 def _unsupported(message: str, is_runtime: bool) -> str | None:
-    """Return the cause and the cure if a message shows that an image cannot work, or None."""
+    """Return the cause and the fix if a container's message shows that its image cannot work, or else None."""
     if refusal := REFUSED.search(message):
         return f"Paceline cannot run in its image: {refusal[1].strip()[:SHOWN]}"
     if OTHER_ARCHITECTURE.search(message) and message.startswith(("exec ", "standard_init_linux.go")):

@@ -1,13 +1,13 @@
-"""Decide when a node that does not answer is given up, and keep new pods away from it. Pure.
+"""Decide when to give up on an unresponsive node and replace its pods, and keep new pods away from it. Pure.
 
-Doing harm is worse than waiting, so pods are given up only if the training has both lost contact with them and stopped.
-In these cases Kubernetes' own eviction decides instead, by default after five minutes:
+Replacing healthy pods is worse than waiting, so a node is given up only if the training has both lost contact with its
+pods and stopped making steps. In these cases Kubernetes' own eviction decides instead, by default after five minutes:
 
-* Most of the training's nodes are silent. The observer may be what is cut off, and the others may be training on.
-* All workers of a command are silent. They need no coordinator, and Paceline cannot fence what they write.
-* The pod's template has a toleration of its own for an unreachable node.
+* Most of the training's nodes are silent. The operator may be what is cut off, and the others may still be training.
+* All workers of the launcher Command are silent. They need no coordinator, and Paceline cannot fence what they write.
+* The pod's template has its own toleration for an unreachable node.
 
-A pod that is given up is deleted at once, because its kubelet cannot confirm the end of its processes.
+A pod that is given up is deleted without a grace period, because its kubelet cannot confirm that its processes ended.
 """
 
 from collections import Counter
@@ -30,7 +30,7 @@ STOPPED_SECONDS = 15.0
 
 
 def seconds_until_probes(observed: Observed) -> float | None:
-    """Return 0 if the pods are to probe each other now, the seconds until they may be, or None if they cannot."""
+    """Return the seconds until the pods should probe each other: 0 for now, or None if no probes are planned."""
     nodes = observed.contacts.nodes
     if not observed.linked or len(nodes) < 2:
         return None
@@ -44,7 +44,7 @@ def seconds_until_probes(observed: Observed) -> float | None:
 
 
 def next_round(observed: Observed) -> float | None:
-    """Return the seconds until `seconds_until_probes` is to be asked again."""
+    """Return the seconds until the operator should next check whether to send probes, or None for no check."""
     seconds = seconds_until_probes(observed)
     return None if seconds is None else seconds or ROUND_SECONDS
 
@@ -64,7 +64,10 @@ def given_up(observed: Observed) -> dict[str, tuple[str, str]]:
 
 
 def end_of(observed: Observed, pod: Pod, nodes: dict[str, tuple[str, str]]) -> End | None:
-    """Return the record of a pod that seems to run, but is on one of these nodes or was lost by the training."""
+    """Return an `End` for a pod that appears to run but must be replaced, or None.
+
+    That is a pod on one of the `nodes` from `given_up`, or a worker with which the training has lost contact.
+    """
     if pod.node in nodes and pod.runs:
         reason, why = nodes[pod.node]
         if reason == LINK_BROKEN or pod.role not in observed.tolerating:
@@ -85,19 +88,19 @@ def end_of(observed: Observed, pod: Pod, nodes: dict[str, tuple[str, str]]) -> E
 
 
 def silence_of(observed: Observed, node: str) -> str:
-    """Say since when a silent node has not answered."""
+    """Return a phrase that says since when an unresponsive node has not answered."""
     return f"node {node} has not answered since {text(observed.contacts.silent[node].since)}"
 
 
 def cannot_answer(observed: Observed, pod: Pod) -> bool:
-    """Return True if a pod that is to be deleted is on a node that could not confirm its end."""
+    """Return True if a pod must be force-deleted, because its unresponsive node cannot confirm the termination."""
     silence = observed.contacts.silent.get(pod.node)
     keeps_its_wait = pod.role in observed.tolerating and pod.disruption is None
     return silence is not None and (silence.is_confirmed or silence.is_unreachable) and not keeps_its_wait
 
 
 def after_failures(observed: Observed, failed: Sequence[End]) -> PersistedState:
-    """Return the state in which new pods may not use the nodes of those of these pods that were given up."""
+    """Return the state with the nodes of lost or cut-off pods temporarily excluded from scheduling."""
     state = observed.state
     contacts = observed.contacts
     for end in failed:
@@ -133,7 +136,11 @@ def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
 
 
 def _end_of_broken_link(observed: Observed) -> dict[str, tuple[str, str]]:
-    """Choose the node with the most broken links. Among equals, spare the servers, and move the fewest pods."""
+    """Choose the node to give up when some nodes cannot reach each other, and return it as `given_up` does.
+
+    It is the node with the most broken links. Ties go to a node without servers, and then to the one with the fewest
+    pods.
+    """
     links = observed.contacts.broken_links
     if not links:
         return {}

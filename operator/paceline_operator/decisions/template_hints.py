@@ -1,4 +1,4 @@
-"""Name the setting of the pod template that may be behind a failure: its user, or Istio's sidecar. Pure."""
+"""Suggest the pod template setting that may have caused a failure: `runAsUser`, or Istio's sidecar. Pure."""
 
 import re
 from typing import Any
@@ -65,7 +65,7 @@ def about_user(observed: Observed, end: End) -> str | None:
 
 
 def _user(spec: TrainingSpec, pod: Pod, init_container: str) -> Any:
-    """Return the `runAsUser` that the template gives this init container, or else the pod's main one, or None."""
+    """Return the template's `runAsUser` for `init_container` or, if that is "", the main container, or None."""
     settings = spec.all_reduce if spec.ring else spec.parameter_server
     own = None if pod.is_worker or settings is None else settings.template
     template = (own or spec.workers.template).spec.model_dump(by_alias=True)

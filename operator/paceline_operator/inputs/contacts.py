@@ -33,13 +33,13 @@ class Probe:
 
     @property
     def is_confirmed(self) -> bool:
-        """Return True if the probes have failed for long enough. The passing of time alone confirms nothing."""
+        """Return True if probes have kept failing for CONFIRM_SECONDS, measured up to the latest probe."""
         return self.failing_since is not None and self.at >= self.failing_since + CONFIRM_SECONDS
 
 
 @dataclass(frozen=True)
 class Silence:
-    """A node that nobody who has tried can reach."""
+    """The evidence that a node is unresponsive: neither the operator nor any probing pod can reach it."""
 
     since: float
     is_confirmed: bool  # By witnesses. Otherwise, they have only just begun to try, or there are none.
@@ -47,7 +47,10 @@ class Silence:
 
 
 class Contacts:
-    """The contacts between one training's nodes. `linked` are the UIDs of the pods that answer the operator."""
+    """A snapshot of which of a training's nodes are reachable.
+
+    `linked` holds the UIDs of the pods that answer the operator.
+    """
 
     def __init__(self, pods: Sequence[Pod], linked: Collection[str], probes: Sequence[Probe], now: float) -> None:
         self._pods = pods
@@ -76,7 +79,11 @@ class Contacts:
 
     @cached_property
     def silent(self) -> dict[str, Silence]:
-        """Return the nodes that answer neither the operator nor any witness, and that somebody has missed."""
+        """Return the unresponsive nodes, by name.
+
+        Such a node answers neither the operator nor any witness, and either a probe of it has failed or Kubernetes
+        reports it as unreachable.
+        """
         failures = defaultdict[str, list[Probe]](list)
         for _, target, probe in self._results:
             failures[target].append(probe)
@@ -100,10 +107,10 @@ class Contacts:
         return sorted((a, b) for a, b in failed if a < b and (b, a) in failed) if self.reached else []
 
     def to_probe(self) -> list[tuple[str, str]]:
-        """Return the witness's UID and the address of each probe of this round.
+        """Return the probes to send in this round, each as the witness's UID and the target address.
 
-        Each node stands for its pods. Failed probes are repeated in both directions, and nodes that do not answer the
-        operator come before the rest.
+        One pod represents each node. Failed probes are repeated in both directions, and nodes that do not answer the
+        operator are probed before the rest.
         """
         linked = {node: [pod for pod in pods if pod.uid in self._linked] for node, pods in self.nodes.items()}
         witnesses = {node: pods[0] for node, pods in linked.items() if pods}
@@ -130,5 +137,5 @@ class Contacts:
 
 
 def _window(items: Sequence[T], turn: int, size: int) -> list[T]:
-    """Return up to `size` items, and the next ones in the next turn."""
+    """Return up to `size` consecutive items, wrapping around. Each `turn` continues after the previous one."""
     return [items[(turn * size + offset) % len(items)] for offset in range(min(size, len(items)))]

@@ -26,7 +26,7 @@ class Sighting:
 
 @dataclass(frozen=True)
 class NodeRecord:
-    """The trouble that one node has caused."""
+    """The record of one node on which the training has had trouble. Each pod that had trouble there adds a strike."""
 
     name: str
     strikes: int
@@ -81,26 +81,29 @@ def with_strike(records: Sequence[NodeRecord], strike: NodeRecord, limit: int) -
 
 
 def with_exclusion(records: Sequence[NodeRecord], exclusion: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records with a node excluded. It keeps any strikes."""
+    """Return the records with a node excluded until `exclusion.excluded_until`. The node keeps its strikes."""
     before = next((record for record in records if record.name == exclusion.name), exclusion)
     return with_record(records, replace(before, excluded_until=exclusion.excluded_until), limit)
 
 
 def with_sighting(records: Sequence[NodeRecord], seen: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records with a node's latest sighting. It keeps any strikes."""
+    """Return the records with a node's sighting set to `seen.sighting`. The node keeps its strikes."""
     before = next((record for record in records if record.name == seen.name), seen)
     return with_record(records, replace(before, sighting=seen.sighting), limit)
 
 
 def with_record(records: Sequence[NodeRecord], newest: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records with this one in place of any other of its node."""
+    """Return the records with `newest` added, replacing any earlier record of the same node."""
     if not NODE_NAME.fullmatch(newest.name):
         return tuple(records)
     return bounded([*(record for record in records if record.name != newest.name), newest], limit)
 
 
 def bounded(records: Sequence[NodeRecord], limit: int) -> tuple[NodeRecord, ...]:
-    """Return the newest `limit` avoided nodes and the newest suspects, or nothing if no node may be avoided."""
+    """Trim the records to the newest `limit` avoided nodes and the newest KEPT_SUSPECTS others.
+
+    Return no records if `limit` is 0.
+    """
     if not limit:
         return ()
     suspects = [record for record in records if not record.is_avoided]

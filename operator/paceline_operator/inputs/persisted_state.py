@@ -141,12 +141,12 @@ class PersistedState:
 
     @property
     def generation_of_pods(self) -> int:
-        """Return how often all pods have been recreated."""
+        """Return the number of restarts that recreated all pods, which excludes in-place restarts."""
         return self.attempt - self.in_place_restarts
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> "PersistedState":
-        """Read what `to_status` wrote."""
+        """Parse the state from a resource's status, as written by `to_status`."""
         scoped = ((scope, d) for d in status.get("delays", ()) for scope in _scopes(d["scope"]))
         delays = {
             scope: Delay(d["count"], seconds(d["until"]) or 0.0, min(d.get("incarnation", 0), MAX_INCARNATION))
@@ -251,11 +251,11 @@ class PersistedState:
         )
 
     def retrying_by(self, time: float) -> "PersistedState":
-        """Return the state in which no backoff lasts beyond this time."""
+        """Return a copy of the state in which every backoff ends at `time` or earlier."""
         return replace(self, delays={scope: replace(d, until=min(d.until, time)) for scope, d in self.delays.items()})
 
     def incarnation(self, replica: str, now: float) -> int:
-        """Return the incarnation for a replica's next pod.
+        """Return the incarnation of a replica's next pod: a number that orders the replica's pods in an attempt.
 
         It exceeds those of earlier pods, even if the operator has no record of them or its clock is wrong.
         """
@@ -267,7 +267,10 @@ class PersistedState:
         return self.delays[replica].count if replica in self.delays else 0
 
     def restarted(self, role: str, reason: str) -> "PersistedState":
-        """Count a restart caused by a worker or server failure. `failures` keeps only the newest ones."""
+        """Return a copy of the state with one more restart counted for this role and reason.
+
+        These counts are stored separately, because `failures` keeps only the newest entries.
+        """
         counts = self.restarts_by_reason.get(role, {})
         counts = {**counts, reason: counts.get(reason, 0) + 1}
         return replace(self, restarts_by_reason={**self.restarts_by_reason, role: counts})
@@ -279,7 +282,10 @@ class PersistedState:
         return self.ended_servers is not None and pod.ordinal in self.ended_servers.ordinals
 
     def has_failure_of(self, pod: Pod) -> bool:
-        """Return True if this pod's failure is recorded. One from before it restarted in place does not count."""
+        """Return True if this pod's failure is already recorded.
+
+        A failure from before the pod's in-place restart does not count.
+        """
         of_replica = self.delays.get(pod.replica)
         if of_replica is not None and pod.attempt == self.attempt and (pod.incarnation or 0) <= of_replica.incarnation:
             return True
@@ -336,7 +342,11 @@ def _scopes(written: str) -> Iterable[str]:
 
 
 def _ordinals(written: str) -> frozenset[int]:
-    """Parse ordinal ranges. Return an empty set if they are invalid: eight characters can name a million replicas."""
+    """Parse ranges of replica ordinals, such as 0-3.
+
+    Return an empty set if they are invalid or too large. The size is limited because eight characters can name a
+    million replicas.
+    """
     try:
         return numbers(written, MAX_WORKERS)
     except ValueError:

@@ -1,4 +1,7 @@
-"""Turn the end of a pod into a record for the failure table. The cases are tried in the order of the code. Pure."""
+"""Convert a failed or terminating pod into an `End` record for the failure table.
+
+The first matching case wins. Pure.
+"""
 
 from dataclasses import replace
 

@@ -21,7 +21,7 @@ VICTIMS = (errors.PeerLost.__name__, *(kind.__name__ for kind in errors.PeerLost
 
 
 def details(message: str) -> dict[str, Any]:
-    """Return the fields of a termination message, or those that are left of it."""
+    """Parse a termination message into its fields. For a truncated one, return the fields that can be recovered."""
     whole = _object(message)
     if whole is not None or not message.startswith(STARTS):
         return whole or {}
@@ -45,7 +45,11 @@ def _is_too_deep(text: str) -> bool:
 
 
 def _completions(text: str) -> list[str]:
-    """Return ways to close a cut object, best first. Only top-level text is kept in part: a cut number is wrong."""
+    """Return candidate repairs of a truncated JSON object, the best first.
+
+    A top-level string is kept even if it was cut. Other cut values are dropped, because a truncated number would be
+    wrong.
+    """
     depth = 0
     deepest = 1 if text.startswith(STARTS[0]) else 2  # A summary's fields are one level down.
     completions = []

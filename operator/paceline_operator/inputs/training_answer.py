@@ -96,7 +96,7 @@ class TrainingProgress:
 
     @property
     def slowest_rank(self) -> int | None:
-        """Return the slowest rank among those that may be slow because of their machine, and not of the script."""
+        """Return the slowest rank whose machine, rather than the script, may be the cause. Return None if none is."""
         if self.findings:
             findings = (f for f in self.findings if f.workers and f.cause in MACHINE_CAUSES and f.cost >= MOVING_COST)
             finding = next(findings, None)
@@ -206,7 +206,7 @@ def caveats(pods: Sequence[Pod]) -> list[str]:
 
 
 def _health(report: Status | Summary) -> tuple[HealthWarning, ...]:
-    """Return the warnings with bounded texts. One with a reason of a newer release is left out."""
+    """Return the report's health warnings with truncated messages, skipping reasons that this release lacks."""
     loss = report.loss_not_finite
     valid_loss = loss if loss and loss.worker is not None and loss.value in NOT_FINITE else None
     weights = report.weights_not_finite and _text(report.weights_not_finite, NAME_LENGTH)

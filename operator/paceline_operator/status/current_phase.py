@@ -153,7 +153,10 @@ def started(observed: Observed) -> int:
 
 
 def held_pods(observed: Observed) -> str:
-    """Describe terminating pods that a third party's finalizer blocks. They are not replaced until they are gone."""
+    """Describe the terminating pods that another controller's finalizer blocks, or return "".
+
+    Such pods are not replaced until they are deleted.
+    """
     blocked = [
         p
         for p in observed.pods

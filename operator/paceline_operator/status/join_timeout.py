@@ -1,7 +1,7 @@
 """Warn if no worker has joined within `startTimeoutSeconds` of the last pod's start. Pure.
 
-The processes cannot do this, because each of them starts to count when it joins. It is not a failure, since a script
-may have a long set-up.
+The training's processes cannot detect this, because each starts its timer only when it joins. It is a warning and not a
+failure, because a script may have a long setup.
 """
 
 from collections.abc import Mapping
@@ -20,13 +20,13 @@ NOBODY_JOINED = "NobodyJoined"
 
 
 def seconds_left(observed: Observed, progress: TrainingProgress | None, status: Mapping[str, Any]) -> float | None:
-    """Return the seconds until a training with this status gets the warning, or None if it does not wait for that."""
+    """Return the seconds until the warning is due, or None if the training is not waiting for its first worker."""
     deadline = _deadline(observed, progress, status) if status.get("reason") == JOINING else None
     return None if deadline is None else max(1.0, deadline - observed.now)
 
 
 def warning(observed: Observed, progress: TrainingProgress | None, before: Mapping[str, Any]) -> LauncherWarning | None:
-    """Return the warning if it is due."""
+    """Return the warning that no worker has joined if the start timeout has passed, or else None."""
     deadline = _deadline(observed, progress, before)
     if deadline is None or observed.now < deadline:
         return None

@@ -34,7 +34,10 @@ PASSING = (Outcome.RETRYING, Outcome.BEHIND, Outcome.WITHHELD)  # These last onl
 
 
 def decide(observed: Observed, state: PersistedState, before: Mapping[str, Any]) -> Fact | None:
-    """Return the condition, or None. A loss stays for the rest of the attempt, because its pod may be deleted."""
+    """Return the ResultsSaved condition's value, reason and message, or None if nothing is known yet.
+
+    Lost results stay reported for the rest of the attempt, because the pod that shows them may be deleted.
+    """
     conditions = before.get("conditions", ()) if state.attempt == before.get("attempt", 0) else ()
     old = next((c for c in conditions if c["type"] == CONDITION), None)
     pods = [p for p in observed.pods if p.attempt == state.attempt and (p.is_worker or not observed.spec.ring)]

@@ -15,7 +15,7 @@ NODES_SHOWN = 3
 
 
 def of_nodes(observed: Observed) -> str | None:
-    """Return the message about the nodes that do not answer, or None if there are none or the training steps."""
+    """Return a message that names the unresponsive nodes, or None if there are none or steps are still reported."""
     contacts = observed.contacts
     silent = [node for node, each in contacts.silent.items() if each.is_confirmed or each.is_unreachable]
     if not silent or lost_nodes.is_stepping(observed):
@@ -40,12 +40,12 @@ def of_steps(observed: Observed, before: Mapping[str, Any]) -> str | None:
 
 
 def seconds_left(observed: Observed, status: Mapping[str, Any]) -> float | None:
-    """Return the seconds until a status that says Training is outdated without a new step, or None."""
+    """Return the seconds until the reason Training changes to NoRecentStep unless a step is reported, or None."""
     since = _stepped_at(observed, status) if status.get("reason") == "Training" else None
     return None if since is None else max(1.0, since + TRAINING_SECONDS - observed.now)
 
 
 def _stepped_at(observed: Observed, status: Mapping[str, Any]) -> float | None:
-    """Return the time of the last step. An operator that has just started knows only that in the status."""
+    """Return the time of the last reported step. After an operator restart, it comes from the status."""
     is_same_attempt = status.get("attempt", 0) == observed.state.attempt
     return observed.stepped_at or (seconds(status.get("lastStepTime")) if is_same_attempt else None)

@@ -1,4 +1,7 @@
-"""Watch the cluster's Nodes, and keep only the marks of the broken ones. The operator never changes a Node."""
+"""Watch the cluster's Nodes for the marks that health checkers put on broken ones.
+
+The operator never changes a Node.
+"""
 
 import asyncio
 import logging
@@ -14,7 +17,7 @@ log = logging.getLogger("paceline.operator")
 
 
 class MarkedNodes:
-    """The marks by node. `changed` is called when one appears, changes or goes."""
+    """A cache of the mark of each broken node. `changed` is called when a mark is added, changed or removed."""
 
     def __init__(self, rules: MarkRules | None = None, changed: Callable[[], None] = lambda: None) -> None:
         self.marks: Mapping[str, str] = {}  # It is replaced and never changed, because decisions may run in threads.
@@ -22,7 +25,7 @@ class MarkedNodes:
         self._changed = changed
 
     async def run(self, cluster: Cluster) -> None:
-        """Watch until cancelled, once the operator has the right to. Without rules, return at once."""
+        """Watch the Nodes until cancelled, first waiting for RBAC to allow that. Without rules, return at once."""
         if self._rules is None:
             return
         if await _is_forbidden(cluster):
@@ -32,7 +35,7 @@ class MarkedNodes:
         await ListWatch(cluster, NODE, None, self.record).run()
 
     def record(self, event: str | None, node: Object) -> None:
-        """Take a Node from a list or a watch."""
+        """Update the cache with a Node from a list or a watch event."""
         name = node["metadata"]["name"]
         mark = self._rules.mark_of(node) if self._rules and event != "DELETED" else ""
         if mark != self.marks.get(name, ""):

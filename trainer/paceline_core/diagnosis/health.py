@@ -49,7 +49,7 @@ UNUSED_GPUS = (
 
 
 class HealthReason(StrEnum):
-    """A kind of warning, as the condition's reason and the metric's label name it."""
+    """A kind of health warning. The value is used as a condition's reason and as a metric's label."""
 
     LOSS_NOT_FINITE = "LossNotFinite"
     WEIGHTS_NOT_FINITE = "WeightsNotFinite"
@@ -82,7 +82,7 @@ DRIFT_CAUSES = {
 
 @dataclass(frozen=True)
 class HealthWarning:
-    """A sign that a training is ruined, or that its workers add nothing."""
+    """A warning that a training is not learning properly, or that its workers are not training together."""
 
     reason: bounds.Text  # A HealthReason, unless a newer trainer reported it.
     message: str
@@ -101,7 +101,7 @@ class ReplicaSample:
 
 @dataclass(frozen=True)
 class WeightChecks:
-    """What one worker knows about its weights."""
+    """One worker's report of the checks on its weights, gradients and steps."""
 
     finite_step: bounds.LongCount = 0  # The latest step after which they were seen to be finite.
     not_finite_step: bounds.LongCount | None = None  # The first step after that at which they were not.
@@ -123,7 +123,10 @@ def is_about_unused_gpus(note: str) -> bool:
 
 
 def with_reported(found: Sequence[HealthWarning], of_loss: str | None, of_weights: str | None) -> list[HealthWarning]:
-    """Add the messages about a reported loss and about the final weights, which older trainers report by themselves."""
+    """Return `found` plus warnings with the messages about a non-finite reported loss and final weights.
+
+    Older trainers report these two separately. A reason that `found` already has is not added.
+    """
     known = {each.reason for each in found}
     more = {HealthReason.LOSS_NOT_FINITE: of_loss, HealthReason.WEIGHTS_NOT_FINITE: of_weights}
     return [*(HealthWarning(reason, text) for reason, text in more.items() if text and reason not in known), *found]
@@ -144,7 +147,10 @@ class Health:
         self._different_part = ""
 
     def add(self, worker: int, checks: WeightChecks) -> None:
-        """Record a worker's report. A script may recover, for example by loading a checkpoint."""
+        """Record a worker's latest checks.
+
+        They replace the earlier ones, because a script may recover, for example by loading a checkpoint.
+        """
         for known in (self._not_finite, self._finite_steps, self._missing_gradients):
             known.pop(worker, None)
         if checks.not_finite_step is None:
@@ -190,7 +196,11 @@ class Health:
         return found
 
     def _describe_not_finite(self) -> str:
-        """Name workers only if another's weights were finite later, because each samples at its own times."""
+        """Return the message about non-finite weights.
+
+        It names workers only if another worker's weights were still finite at that step, because each worker samples at
+        different times.
+        """
         first = min(self._not_finite.values(), key=lambda checks: checks.not_finite_step or 0)
         last = first.not_finite_step or 0
         is_local = any(step >= last for step in self._finite_steps.values()) and last > 0
@@ -220,7 +230,7 @@ class _Comparison:
         return sum(len(ranks) for _, ranks in self.variants)
 
     def describe(self) -> str:
-        """Name the ranks outside a majority, or else all."""
+        """Return a clause that names the ranks whose weights differ from the majority's, or all if there is none."""
         *others, largest = sorted((ranks for _, ranks in self.variants), key=len)
         odd = sorted(rank for ranks in others for rank in ranks)
         if len(odd) < len(largest) and len(self.variants) < MAX_VARIANTS:

@@ -25,19 +25,19 @@ TELL_DIVERGENCE_APART = "if a lower learning rate does not stop that, check the 
 
 
 class OptimizerValues(Protocol):
-    """One optimizer's part in a step."""
+    """The loss and learning rate of one optimizer in one step."""
 
     @property
     def number(self) -> int:
-        """Return its number, from 1."""
+        """Return the optimizer's number, counting from 1."""
 
     @property
     def loss(self) -> float | None:
-        """Return the loss that was backpropagated for it, if that is known."""
+        """Return the loss that was backpropagated for this optimizer, or None if it is unknown."""
 
     @property
     def learning_rate(self) -> float | None:
-        """Return its highest learning rate, if that is known."""
+        """Return the highest learning rate of the optimizer's parameter groups, or None if it is unknown."""
 
 
 class _Onset(NamedTuple):
@@ -95,7 +95,10 @@ class _Curve:
 
 
 class Learning:
-    """The losses and learning rates of one training's workers. Trends are followed on the first worker that has one."""
+    """A monitor of one training's losses and learning rates, which produces health warnings.
+
+    Long-term trends are tracked on one worker only: the first that reports a loss.
+    """
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
@@ -114,7 +117,11 @@ class Learning:
         self._idle: tuple[int, int] | None = None  # The first and the latest of the steps without a learning rate.
 
     def add(self, worker: int, version: int, step: int, optimizers: Sequence[OptimizerValues], calls: int) -> None:
-        """Record a worker's step, in which it made this many `calls` of models that were not for training."""
+        """Record a worker's step.
+
+        `version` is the number of updates so far, and `calls` counts the step's model calls that were not for training,
+        such as rollouts or evaluation.
+        """
         self._versions[worker] = version
         if self._followed is None and any(each.loss is not None for each in optimizers):
             self._followed = worker
@@ -177,7 +184,10 @@ class Learning:
             self._highest_rate = max(self._highest_rate, rate if rate < math.inf else 0.0)
 
     def _should_fall(self) -> bool:
-        """Return False for what looks like a GAN or reinforcement learning, where a healthy loss may rise or jump."""
+        """Return True if a healthy loss is expected to fall.
+
+        It is not in a training that looks like a GAN or reinforcement learning, where the loss may rise or jump.
+        """
         has_rollouts = self._rollout_calls >= ROLLOUT_CALLS * self._steps
         return len(self._curves) == 1 and not (has_rollouts or self._has_negative_loss)
 

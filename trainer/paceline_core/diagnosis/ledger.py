@@ -1,8 +1,8 @@
-"""The ledger of a training's goodput across all attempts, which the operator and a local run keep.
+"""Account for a training's goodput across all attempts. The operator and a local run both keep this ledger.
 
-The clock stops while the training is suspended. Before and between attempts the caller classifies the time itself:
-pending, startup or restart. Such a stage is booked only when it ends, so a training that waits for hours causes no
-writes of the operator's status.
+The clock stops while the training is suspended. Before and between attempts, the caller classifies the time itself:
+pending, startup or restart. Such a stage is added to the ledger only when it ends, so a training that waits for hours
+causes no writes of the operator's status.
 
 While the workers train, only the training knows how the time is spent. Each report holds the cumulative times of its
 process, and the increase is scaled to the wall time since the previous report. A missed report therefore loses nothing.
@@ -43,7 +43,10 @@ class TimeSpent:
 
     @classmethod
     def of(cls, goodput: GoodputStatus | None, step: int, at: float | None) -> "TimeSpent":
-        """Read the goodput in a training's status, without the time before it trained, which the caller measures."""
+        """Convert the goodput in a training's status.
+
+        Pending and startup time is left out, because the caller measures it.
+        """
         if goodput is None:
             return cls(None, step, at)
         seconds = {str(reason): goodput.lost.get(reason, 0.0) for reason in Loss} | {PRODUCTIVE: goodput.productive}
@@ -100,14 +103,14 @@ def account(ledger: Ledger, stage: Stage, now: float, time_spent: TimeSpent | No
 
 
 def settled(ledger: Ledger, now: float) -> Ledger:
-    """Return the ledger booked up to `now`, if its stage alone determines how that time was spent."""
+    """Return the ledger with the time up to `now` added, if the stage is pending, startup or restart."""
     if ledger.stage not in UNTIL_IT_TRAINS:
         return ledger
     return _add(ledger, {str(ledger.stage): now - ledger.until}, now)
 
 
 def _account_reported(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledger:
-    """Book the time that the training reports."""
+    """Return the ledger with the time since `ledger.until` added, divided as the training's report says."""
     at = now if time_spent.at is None else round(min(time_spent.at, now), 3)
     length = max(0.0, at - ledger.until)
     gain = _gain(ledger, time_spent, length)
@@ -128,7 +131,10 @@ def _account_reported(ledger: Ledger, time_spent: TimeSpent, now: float) -> Ledg
 
 
 def _gain(ledger: Ledger, time_spent: TimeSpent, length: float) -> Mapping[str, float]:
-    """Return the seconds by reason since the last report, or all of them if a new process has restarted from 0."""
+    """Return the increase of the reported seconds since the last report, by reason.
+
+    If the total has fallen, a new process is counting from 0, and all of its seconds are returned.
+    """
     if time_spent.seconds is None:
         return {PRODUCTIVE: length} if ledger.stage is Stage.TRAINING else {}
     if sum(time_spent.seconds.values()) < sum(ledger.reported.values()):
@@ -156,7 +162,7 @@ def _spread(gain: Mapping[str, float], length: float, repeated: float) -> dict[s
 
 
 def _enter_stage(ledger: Ledger, stage: Stage, now: float) -> Ledger:
-    """Return the ledger in a new stage, with the time since `until` booked according to the previous stage."""
+    """Return the ledger in a new stage. The time since `ledger.until` is attributed to the previous stage."""
     if stage in (Stage.PENDING, Stage.STARTUP) and ledger.stage in (Stage.RESTART, Stage.TRAINING):
         return ledger  # A restart lasts until training resumes. Replacing one worker does not stop the others.
     if stage is ledger.stage:

@@ -77,11 +77,14 @@ class LossSpikes:
 
     @property
     def is_waiting(self) -> bool:
-        """Return True if a jump has yet to be judged."""
+        """Return True if some jump has not been classified by `judge` yet."""
         return bool(self._jumps)
 
     def judge(self, version: int, has_ended: bool) -> None:
-        """Judge the jumps that all workers have reported enough of, given the lowest of their versions."""
+        """Decide which pending jumps are spikes, once all workers have reported enough steps after them.
+
+        `version` is the number of updates up to which all workers have reported.
+        """
         while self._jumps:
             began = min(jump.version for jump in self._jumps)
             if began + (0 if has_ended else AFTERMATH_STEPS) > version:

@@ -29,7 +29,7 @@ class Block(NamedTuple):
 
 
 class LossTrend:
-    """The course of one optimizer's finite losses on one worker. Its memory is constant."""
+    """A detector of divergence in one optimizer's finite losses on one worker. It uses constant memory."""
 
     def __init__(self, first: float) -> None:
         self.start = abs(first)  # Or the loss with which the latest phase began, if that is higher.
@@ -51,7 +51,10 @@ class LossTrend:
             self._add_block(Block(step - BLOCK_STEPS + 1, min(values), statistics.median(values), max(values)))
 
     def divergence(self, should_fall: bool) -> str | None:
-        """Describe how the loss has diverged, or return None. `should_fall` is False unless a healthy one would."""
+        """Describe how the loss has diverged, or return None.
+
+        `should_fall` says whether a healthy loss is expected to fall.
+        """
         if len(self._blocks) < 2 or self._jump is not None:
             return None
         *_, before, last = self._blocks

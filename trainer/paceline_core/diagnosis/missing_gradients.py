@@ -21,7 +21,7 @@ class MissingGradients:
     are_frozen: bool
 
     def describe(self) -> str:
-        """Say what was seen, with the cause if one was measured."""
+        """Return the warning about the missing gradients, with the cause if it is known."""
         subject = f"the optimizer {self.optimizer}"
         if self.since_step is None:
             seen = f"a part of the model is not trained by {subject}"

@@ -18,7 +18,11 @@ MUCH_LESS = 0.8  # A gain below this share of the cost is stated.
 
 @dataclass(frozen=True)
 class Seen:
-    """The evidence for choosing advice: a loss, its cost and line, and the facts of its worst or a typical worker."""
+    """The evidence from which advice is chosen for one source of lost time.
+
+    `cost` is its share of the step time, `line` the script's line that causes it, and `facts` describes the worst
+    affected or a typical worker.
+    """
 
     loss: Loss
     cost: float
@@ -28,7 +32,7 @@ class Seen:
 
     @property
     def subject(self) -> FindingCause | Kind:
-        """Return the recognized kind of the loss, or else its cause."""
+        """Return the key into `TABLE`: the specific kind of lost time if one was recognized, or else its cause."""
         return self.loss.kind or self.loss.cause
 
     @property
@@ -47,17 +51,17 @@ class Seen:
         return self.facts.free_cpus is not None and self.facts.free_cpus < FREE_CPU
 
     def share(self, *activities: Activity) -> float:
-        """Return the share of the loss that these activities have."""
+        """Return the fraction of the lost time that was spent in these activities."""
         lines = self.loss.lines
         return sum(lines[line] for line in lines if line.activity in activities) / (sum(lines.values()) or 1.0)
 
     def mostly(self, *activities: Activity) -> bool:
-        """Return True if these activities have most of the loss."""
+        """Return True if at least half of the lost time was spent in these activities."""
         return self.share(*activities) >= 0.5
 
     @property
     def loaders(self) -> int:
-        """Return the number of loader processes that would keep up, as far as there are CPUs for them."""
+        """Return the DataLoader `num_workers` to recommend: enough to keep up, limited by the idle CPUs."""
         now = self.facts.script.loader_processes
         needed = math.ceil((now or self.cost) / max(1 - self.cost, 0.01))
         room = math.ceil((self.facts.free_cpus or 0.0) / self.facts.cpu.processes + self.cost)
@@ -77,7 +81,7 @@ class Seen:
 
     @property
     def threads(self) -> int:
-        """Return the threads that fit each worker."""
+        """Return the number of threads per worker at which the workers do not oversubscribe the CPUs."""
         return max(1, self.facts.cpu.available // self.facts.cpu.processes)
 
 
@@ -94,7 +98,7 @@ def _part(*activities: Activity) -> tuple[Callable[[Seen], bool], Callable[[Seen
 
 
 def _is_timed(seen: Seen) -> bool:
-    """Return True if a timer of this very cause has measured the loss, and the advice acts on what it times."""
+    """Return True if a timer has measured the lost time directly, so that advice about the timed work applies."""
     return seen.loss.seconds > 0
 
 

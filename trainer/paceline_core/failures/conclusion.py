@@ -1,4 +1,4 @@
-"""Put a verdict into words, for the result of a local run or of a saved report."""
+"""Convert the failure table's verdict into the `Failure` that a local run or a saved report shows."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -17,7 +17,7 @@ REPORT_LENGTH = 500
 def failure_of(verdict: Verdict, status: Status, survivors: Mapping[str, bool]) -> Failure:
     """Return the root cause with its explanation.
 
-    `survivors` are the processes that have not failed by themselves, each with True if it has finished.
+    `survivors` maps the name of each process that did not fail by itself to whether it finished.
     """
     cause = verdict.cause
     processes = [_failed(end, status) for end in (cause, *verdict.others)]

@@ -1,4 +1,4 @@
-"""Describe one process that has failed, with statements that each need their evidence."""
+"""Describe why one process has failed. Each sentence of the description has a condition on the evidence."""
 
 from dataclasses import dataclass
 
@@ -27,27 +27,33 @@ class Crash:
 
     @property
     def is_killed(self) -> bool:
-        """Return True if SIGKILL is known to have ended it, or a process of its DataLoader."""
+        """Return True if SIGKILL is known to have ended the process, or one of its DataLoader's processes."""
         return self.end.lost_loader or (self.end.code in KILLED and not self.end.error)
 
     @property
     def is_hardware(self) -> bool:
-        """Return True if its error is one that broken hardware causes."""
+        """Return True if the process's error is one that broken hardware causes."""
         return symptoms.origin(self.end) is symptoms.Origin.HARDWARE
 
     @property
     def gpu(self) -> str:
-        """Return the words that name its GPU, if that is known."""
+        """Return a phrase " of GPU" that names the process's GPU in a message, or "" if the GPU is unknown."""
         return f" of {self.end.gpu}" if self.end.gpu else ""
 
     @property
     def growth(self) -> str:
-        """Return the clause about the growth of the memory that it may have lacked, or "" if none was measured."""
+        """Return a clause that describes how the process's memory use grew, or "" if no growth was measured.
+
+        It is about GPU memory after a GPU out-of-memory error, and otherwise about host memory.
+        """
         return memory.past_growth(self.status, self.end.lacked == symptoms.DEVICE) if self.status else ""
 
     @property
     def was_level(self) -> bool:
-        """Return True if that memory was measured, and had not grown."""
+        """Return True if the process's memory use was measured and had not grown.
+
+        It is GPU memory after a GPU out-of-memory error, and otherwise host memory.
+        """
         if self.status is None:
             return False
         return self.status.is_device_level if self.end.lacked == symptoms.DEVICE else self.status.is_level
@@ -59,20 +65,20 @@ class Crash:
 
     @property
     def allocation(self) -> str:
-        """Return the clause about the request that has failed."""
+        """Return a clause that describes the failed GPU allocation: its size, and the memory in use and reserved."""
         asked, in_use, reserved = map(_size, self.sizes[:3])
         return f"it asked for {asked} of GPU memory, with {in_use} in use and {reserved} reserved"
 
     @property
     def foreign(self) -> str:
-        """Return the GPU memory that is used outside its allocator, or "" unless that is a large part."""
+        """Return the formatted size of the GPU memory in use outside torch's allocator, or "" if it is small."""
         sizes = self.sizes
         foreign = sizes.capacity - sizes.free - sizes.reserved
         return _size(foreign) if foreign >= max(FOREIGN_BYTES, FOREIGN_SHARE * sizes.capacity) else ""
 
     @property
     def is_fragmented(self) -> bool:
-        """Return True if much of the reserve is unused, and would hold the request if it were in one piece."""
+        """Return True if torch has reserved much GPU memory that it does not use, enough for the failed allocation."""
         sizes = self.sizes
         return sizes.reserved - sizes.in_use >= max(1, sizes.asked, FRAGMENTED_SHARE * sizes.reserved)
 
@@ -137,7 +143,7 @@ DETAILS: tuple[Statement[Crash], ...] = (
 
 
 def details(crash: Crash) -> str:
-    """Return the clauses that follow the description of the end, or ""."""
+    """Return the details and advice to append to the description of a crash, or "" if there are none."""
     allocation = crash.allocation if crash.end.device_memory else ""
     return "; ".join(filter(None, (allocation, statements.first(DETAILS, crash))))
 

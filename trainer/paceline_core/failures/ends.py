@@ -1,4 +1,8 @@
-"""The record into which a local run, an observer, a pod and the operator each turn the end of a process or a pod."""
+"""The `End` record, which describes how a process or pod failed.
+
+A local run, `paceline observe`, a pod and the operator all build these records as input for the failure table in
+`policy.py`.
+"""
 
 import signal
 from collections.abc import Mapping
@@ -47,7 +51,7 @@ class End:
 
     @property
     def is_worker(self) -> bool:
-        """Return True if it ran the user's script."""
+        """Return True if the failed process or pod is a worker."""
         return self.replica.startswith("worker-")
 
     @property
@@ -57,17 +61,20 @@ class End:
 
     @property
     def text(self) -> str:
-        """Return the message without the kind before it, as a local run records it for a restart."""
+        """Return the message without its `KIND: ` prefix, which is how a local run records it for a restart."""
         return self.message.removeprefix(f"{self.kind}: ")
 
     @property
     def has_reported(self) -> bool:
-        """Return True if it has exited by itself, and has said why."""
+        """Return True if the process exited by itself and wrote a failure record."""
         return self.kind not in ("", STOPPED)
 
     @property
     def error(self) -> str:
-        """Return the exception or exit code that a bug would cause again, or "" if the script has not failed."""
+        """Return a short name for an error that a bug would repeat, such as the exception's type or the exit code.
+
+        Return "" for other failures, such as a kill.
+        """
         if self.kind == HUNG:
             return "" if self.step is None else "a hang"
         # A loader that crashes by itself may do so again, unlike one that was killed.
@@ -80,12 +87,12 @@ class End:
 
 
 def shell_code(code: int) -> int:
-    """Return an exit code as a shell reports it, given one that is negative for a signal."""
+    """Convert Python's return code, which is -N after signal N, to the shell's exit code, 128 + N."""
     return SIGNALLED - code if code < 0 else code
 
 
 def of_exit(replica: str, code: int, record: Mapping[str, Any], output: str = "") -> End:
-    """Return the end of a process or pod that has exited with this code, which is negative for a signal.
+    """Build the `End` of a process or pod from its exit code, which is negative for a signal.
 
     `record` is its failure record, which may be empty or untrusted. Without one, the end of its `output` is read.
     """
@@ -120,7 +127,7 @@ def of_exit(replica: str, code: int, record: Mapping[str, Any], output: str = ""
 
 
 def _may_have_waited(process: ProcessEnd) -> bool:
-    """Return True for an abort that no error of its device explains. Without a record, its error is only from a log."""
+    """Return True if the process was aborted without a GPU error, as happens to one that waits for a peer."""
     return process.code in symptoms.ABORTED and symptoms.origin(process) is None
 
 

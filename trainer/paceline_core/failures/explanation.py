@@ -42,16 +42,17 @@ def explain(processes: Sequence[Process], stall: Explanation | None = None) -> E
 
 
 def with_untested_torch(message: str, version: str) -> str:
-    """Name an untested torch in a failure's message, unless `version` is empty or the message already does.
+    """Prefix a failure's message with a note that torch `version` is untested.
 
-    It comes first, because callers append an exception's text to a message, and cut off its end.
+    The message is unchanged if `version` is empty or the note is already there. The note comes first, because callers
+    append an exception's text to the message and truncate the end.
     """
     version = "".join(filter(str.isprintable, version[:VERSION_LENGTH]))
     return f"with torch {version}, {UNTESTED}, {message}" if version and UNTESTED not in message else message
 
 
 def is_widespread(faulty: int, nodes: int) -> bool:
-    """Return True if so many of a job's nodes have the same fault at once that their hardware is not the cause."""
+    """Return True if a fault is on several nodes and on more than half of them, which rules out their hardware."""
     return faulty > 1 and 2 * faulty > nodes
 
 
@@ -98,7 +99,7 @@ class _Job:
         return self._differ(clauses, minority(list(sides.values())))
 
     def short_timeout(self) -> Explanation | None:
-        """Report a timeout so short that being late for it proves nothing, even after a stall."""
+        """Explain a failure from a collective timeout under a second, which is no evidence against any worker."""
         return self._reported(symptoms.SHORT_TIMEOUT, FailureCause.UNKNOWN)
 
     def different_sizes(self) -> Explanation | None:
@@ -121,7 +122,7 @@ class _Job:
         return self._blaming(FailureCause.EXIT, text, waits.finished)
 
     def vanished(self) -> Explanation | None:
-        """Name the processes that ended without an exception, and were not seen waiting."""
+        """Explain the failure by a process that ended without an exception and was not seen waiting."""
         unseen = [each for each in self._processes if each.position is None and each.end is not None]
         if aborted := [each for each in unseen if each.has_failed]:
             return self.crash(aborted)
@@ -171,7 +172,7 @@ class _Job:
         return ""
 
     def _reported(self, symptom: symptoms.Symptom, cause: FailureCause) -> Explanation | None:
-        """Explain an error that any worker may be the one to get, so that none is blamed."""
+        """Explain a failure with this symptom without blaming a worker, because any worker may get the error."""
         failed = next((each for each in self._processes if each.end and each.end.symptom == symptom.name), None)
         if failed is None or failed.end is None:
             return None

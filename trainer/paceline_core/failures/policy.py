@@ -52,7 +52,7 @@ class Action(Enum):
 
 
 class Rule(NamedTuple):
-    """One row of the table. A failure that `counts` uses up one restart of `runPolicy.backoffLimit`."""
+    """One row of the failure table. If `counts` is True, the failure counts against `runPolicy.backoffLimit`."""
 
     matches: Callable[[End], bool]
     blame: Blame
@@ -77,7 +77,10 @@ RULES = (
 
 @dataclass(frozen=True)
 class Policy:
-    """The intended differences between the callers. The defaults are those of a cluster."""
+    """The failure-handling options that differ between the operator and a local run.
+
+    The defaults are the operator's.
+    """
 
     retries_errors: bool = True  # In a cluster a node may be at fault, but on one machine the error would recur.
     counts_disruptions: bool = False  # A cluster expects them.
@@ -113,20 +116,21 @@ class Verdict:
 
     @property
     def victims(self) -> list[End]:
-        """Return the others that have failed only because another one did."""
+        """Return the failures other than the root cause that happened only because another process failed."""
         return [end for end in self.others if end.is_victim]
 
 
 def rule_of(end: End) -> Rule:
-    """Return the first row that matches."""
+    """Return the first rule in `RULES` that matches a failure."""
     return next(rule for rule in RULES if rule.matches(end))
 
 
 def by_blame(ends: Iterable[End]) -> list[End]:
-    """Sort the ends, with the root cause first.
+    """Sort failures by how likely each is the root cause, the most likely first.
 
-    If their times do not decide, a kill comes first, because it rarely follows from another failure. A bare exit code
-    often does, so it comes after an exception. Then the lower step decides, and last the given order.
+    Failures with equal blame are sorted by time. At equal times, a kill comes first, because it rarely follows from
+    another failure. A bare exit code often does, so it comes after an exception. Remaining ties are broken by the lower
+    step, and then by the given order.
     """
 
     def order(end: End) -> tuple[Blame, float, bool, bool, int]:
@@ -192,7 +196,10 @@ def _counts(cause: End, policy: Policy, history: History) -> bool:
 
 
 def _fatal_exit_code(spec: TrainingSpec, ordered: Sequence[End]) -> str:
-    """Return why the training must end, if any worker has failed by itself with a code that the manifest names."""
+    """Return why the training must fail, if a worker exited with a code in `runPolicy.failOnExitCodes`, or "".
+
+    Only a worker's own failure counts, and not one that a peer, the cluster or hardware caused.
+    """
     for end in ordered:
         codes = [code for code in (*end.rank_codes, end.code) if code in spec.run_policy.fail_on_exit_codes]
         if end.is_worker and codes and rule_of(end).blame is Blame.OWN:
@@ -202,7 +209,7 @@ def _fatal_exit_code(spec: TrainingSpec, ordered: Sequence[End]) -> str:
 
 
 def _may_be_replaced(end: End, spec: TrainingSpec, policy: Policy) -> bool:
-    """Return False if the way in which a process has ended shows that a replacement would not help."""
+    """Return True unless the way in which the process failed shows that replacing only it would not help."""
     if not end.is_worker:
         return not end.has_reported  # For example, a coordinator has found that the workers' weights differ.
     if end.is_victim and spec.knobs.replacement_resumes_step:
@@ -211,7 +218,7 @@ def _may_be_replaced(end: End, spec: TrainingSpec, policy: Policy) -> bool:
 
 
 def _follows_from_loss(end: End, spec: TrainingSpec, history: History) -> bool:
-    """Return True if a failure belongs to an earlier loss in this attempt, and so does not count by itself.
+    """Return True if a failure is the consequence of an earlier replacement in this attempt, and so is not counted.
 
     A replacement can turn out to be impossible, which the processes report as a lost peer. They wait for it to join,
     and then for its step, so a later failure is a new one. Every attempt starts without replacements, so a script that

@@ -1,4 +1,4 @@
-"""Tell a bug from a fault, by restarts that make no progress."""
+"""Detect a failure that repeats without progress between restarts, which suggests a bug and not a transient fault."""
 
 from dataclasses import dataclass, replace
 
@@ -25,7 +25,7 @@ class Repetition:
 
 
 def after_failure(spec: TrainingSpec, before: Repetition | None, end: End, now: float) -> Repetition | None:
-    """Return the repetition after a counted failure."""
+    """Return the updated `Repetition` after a counted failure, or None if a bug would not repeat this failure."""
     if not end.error:
         return None
     line = end.process.line if end.is_worker and end.kind != HUNG else ""  # Any process may report a hang first.

@@ -1,7 +1,7 @@
-"""Say where a job stands whose ranks have yet to train: who has joined, who is missing, and in which lines. Pure.
+"""Describe a job whose ranks have not begun training: which have joined, which are missing, and at which lines. Pure.
 
-A long start is no failure, because downloads and compiling take their time. So these sentences judge nothing. They have
-no durations either, so that they change only when something happens.
+A long start is not a failure, because downloads and compilation take time, so the messages only state facts. They
+contain no durations, so that they change only when something happens.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ NO_RENDEZVOUS = f"no rank has started, because the launcher waits in its rendezv
 
 
 class Stage(StrEnum):
-    """How far a process has come."""
+    """A stage of a process's startup, before it trains."""
 
     RENDEZVOUS = auto()  # It is a launcher that waits for the other nodes.
     LAUNCHER = auto()  # It is a launcher that does anything else.
@@ -57,7 +57,7 @@ class Group:
 
     @property
     def absent(self) -> str:
-        """Return the clause about the unseen ranks."""
+        """Return a clause that names the ranks for which no process has been seen."""
         verb = "has" if len(self.unseen) == 1 else "have"
         return f"{worker_names(self.unseen)} {verb} not started, as far as Paceline can see"
 
@@ -87,7 +87,7 @@ HINTS: tuple[Statement[Group], ...] = (
 
 
 def describe(processes: Sequence[Starting], training: Collection[int] = ()) -> str:
-    """Return the sentence about a start. `training` are the ranks that have got further."""
+    """Return a sentence that says what a starting job is waiting for. `training` are the ranks that already train."""
     ranks = [each for each in processes if each.rank is not None]
     if ranks:
         return who_is_missing(processes, training) or f"no rank has trained yet: {_positions(ranks)}"
@@ -104,7 +104,7 @@ def waits_for_peers(sentence: str) -> bool:
 
 
 def who_is_missing(processes: Sequence[Starting], training: Collection[int] = ()) -> str | None:
-    """Return the sentence about a process group that some ranks wait for, or None if none is known to."""
+    """Describe which ranks have joined the process group and which are missing, or return None if none is joining."""
     ranks = [each for each in processes if each.rank is not None]
     joining = [each for each in ranks if each.stage == Stage.JOINING]
     if not joining:
@@ -124,7 +124,7 @@ def who_is_missing(processes: Sequence[Starting], training: Collection[int] = ()
 
 
 def _positions(ranks: Sequence[Starting]) -> str:
-    """Say where the ranks stand, those that the others may wait for first."""
+    """Describe which line each rank is at. Ranks that are not waiting come first, because they may be the cause."""
     groups = defaultdict[tuple[bool, str, str], set[int]](set)
     for each in ranks:
         groups[bool(each.position.waiting), each.position.call, each.position.line].add(each.rank or 0)

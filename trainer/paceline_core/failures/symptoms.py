@@ -35,7 +35,7 @@ class Origin(Enum):
 
 @dataclass(frozen=True)
 class Symptom:
-    """One row of the table. It applies if `KIND: TEXT` matches all of its patterns, in any case."""
+    """A known kind of error in `SYMPTOMS`. It applies if all patterns match `TYPE: TEXT`, ignoring case."""
 
     name: str
     patterns: tuple[str, ...]
@@ -231,7 +231,7 @@ NAMED_RANK = re.compile(r"\s*\[(?:PG (?:ID )?0 [^\]]*)?Rank (\d{1,6})\]")  # Oth
 
 
 def of_error(code: int | None, kind: str, text: str) -> ProcessEnd:
-    """Return the end of a process that has died of an exception with this type and text."""
+    """Classify an exception by its type name and text, and return the `ProcessEnd` of the process that it ended."""
     seen = f"{kind}: {text[:SEARCHED]}"
     end = ProcessEnd(code, kind.rpartition(".")[2][:TEXT_LENGTH])
     symptom = next((each for each in SYMPTOMS if each.matches(seen)), None)
@@ -249,7 +249,9 @@ def of_error(code: int | None, kind: str, text: str) -> ProcessEnd:
 
 
 def of_aborts(output: str) -> dict[int | None, ProcessEnd]:
-    """Return the ends that aborted processes have explained in their output, by rank, or None if they name none.
+    """Parse the uncaught C++ exceptions in a job's output, and return a `ProcessEnd` for each rank.
+
+    The key is None for an error that names no rank.
 
     A lost peer or an ordinary timeout is left out, because that is what any abort is taken for.
     """
@@ -264,12 +266,15 @@ def of_aborts(output: str) -> dict[int | None, ProcessEnd]:
 
 
 def fields_of(end: ProcessEnd) -> dict[str, str]:
-    """Return the fields with which a failure record states a symptom that its message may not show."""
+    """Return the fields that store a symptom in a failure record, whose message alone may not reveal it."""
     return {"symptom": end.symptom} | {name: text for name, text in (("peer", end.peer), ("gpu", end.gpu)) if text}
 
 
 def of_record(code: int | None, record: Mapping[str, object], output: str = "") -> ProcessEnd:
-    """Return the end of a process from its failure record, which may be empty or untrusted, or else from its output."""
+    """Build a `ProcessEnd` from a process's failure record or, if the record is empty, from its output.
+
+    The record is not trusted.
+    """
 
     def field(name: str) -> str:
         return "".join(filter(str.isprintable, str(record.get(name) or "")[:TEXT_LENGTH]))
@@ -297,7 +302,10 @@ def of_record(code: int | None, record: Mapping[str, object], output: str = "") 
 
 
 def printed_error(code: int | None, output: str) -> str:
-    """Return the last error in a process's output, from its type to the output's end, or "" if none has ended it."""
+    """Return the output from the last Python error onward, starting at the exception's type.
+
+    Return "" if there is none, or if the exit code shows that the error did not end the process.
+    """
     if code is None or not (code in PYTHON_FAILED or code > SIGNALLED):
         return ""  # The exception was caught, or came from a child process.
     text = RANK_PREFIX.sub("", output)
@@ -312,7 +320,7 @@ def first_line(error: str) -> str:
 
 
 def error_lines(code: int | None, output: str, count: int) -> list[str]:
-    """Return the line of the Python error that has ended a process or, without one, the last `count` of its output."""
+    """Return the line of the Python error that ended a process, or else the last `count` lines of its output."""
     if error := printed_error(code, output):
         return [first_line(error)]
     return [line.strip() for line in output.splitlines() if line.strip()][-count:]
@@ -324,22 +332,25 @@ def has_lost_loader(text: str) -> bool:
 
 
 def origin(end: ProcessEnd) -> Origin | None:
-    """Return what an end says about its accelerator, or None if that has reported no error."""
+    """Return the likely origin of the accelerator error that ended a process, or None if there was no such error."""
     return BY_NAME[end.symptom].origin if end.symptom in BY_NAME else None
 
 
 def is_unexplained_abort(end: ProcessEnd) -> bool:
-    """Return True for an abort without an error of its own. NCCL's watchdog ends a worker like this if it waits."""
+    """Return True if the process was aborted (SIGABRT) without an error that points to itself.
+
+    NCCL's watchdog aborts a worker like this when it has waited too long for others.
+    """
     return end.code in ABORTED and not end.error and end.symptom in ("", *OF_ANY_WORKER)
 
 
 def meaning(end: ProcessEnd) -> str:
-    """Return what an end's symptom means, or "" if it has none, or one of a later release."""
+    """Return the explanation of the symptom in `end`, or "" if there is none or this release does not know it."""
     return BY_NAME[end.symptom].meaning if end.symptom in BY_NAME else ""
 
 
 def _device_memory(text: str) -> DeviceMemory | None:
-    """Read the sizes in the error of torch's allocator."""
+    """Parse the memory sizes in torch's GPU out-of-memory message, or return None if they are missing."""
     sizes = _sizes(SIZES, text)
     if not sizes:
         return None
@@ -348,6 +359,6 @@ def _device_memory(text: str) -> DeviceMemory | None:
 
 
 def _sizes(patterns: tuple[str, ...], text: str) -> list[int]:
-    """Return the bytes that each pattern finds, or nothing unless all of them match."""
+    """Return the size in bytes that each pattern finds in `text`, or an empty list unless all patterns match."""
     matches = [match for pattern in patterns if (match := re.search(pattern, text))]
     return [round(float(match[1]) * UNITS[match[2]]) for match in matches] if len(matches) == len(patterns) else []

@@ -1,8 +1,8 @@
-"""Recognize a command that has refused the WORLD_SIZE that Paceline gave it. Pure.
+"""Recognize a command that failed because it rejects the WORLD_SIZE that Paceline set. Pure.
 
-Composer's launcher, for one, takes the variable for the number of all ranks, and `composer -n 2` then raises
-`ValueError: world_size(1) cannot be less than nproc(2)`. Other launchers have other words, so an error counts if it
-speaks of ranks and sets Paceline's value against another number.
+Composer's launcher, for example, takes the variable for the total number of ranks, and `composer -n 2` then raises
+`ValueError: world_size(1) cannot be less than nproc(2)`. Other launchers word this differently, so any error counts
+that mentions ranks, Paceline's value and another number.
 """
 
 import re

@@ -55,7 +55,8 @@ def qualified_name(code: CodeType, scope: dict[str, Any]) -> str:
 
 
 def _path_to(code: CodeType, outer: CodeType) -> str | None:
-    """Return what the qualified name of `code` adds to that of `outer`, or None if it is not defined in it."""
+    """Return the suffix that the qualified name of `code` adds to that of `outer`, or None if it is not nested there.
+    """
     if code is outer:
         return ""
     for inner in outer.co_consts:
@@ -70,7 +71,7 @@ def is_held_by_cycle(iterator: object) -> bool:
 
 
 def copy_loader(loader: Any, **changes: Any) -> Any:
-    """Copy a DataLoader with other attributes, which it does not allow to be set after construction."""
+    """Return a copy of a DataLoader with changed attributes, which DataLoader forbids setting after construction."""
     copied = copy.copy(loader)
     copied.__dict__.update(changes, _iterator=None)
     return copied

@@ -37,7 +37,11 @@ def retry_on_full_disk(action: Callable[[], T], is_over: Callable[[], bool]) -> 
 
 
 class BufferingLog:
-    """A log file, truncated unless `appends` is set. Methods raise OSError, but for a full disk only if it persists."""
+    """A log file that buffers writes in memory while the disk is full.
+
+    It is truncated unless `appends` is set. Methods raise OSError, but for a full disk only if the disk stays full or
+    `waits` is False.
+    """
 
     def __init__(self, path: Path, appends: bool = False, waits: bool = True) -> None:
         self._path = path

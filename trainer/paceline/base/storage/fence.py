@@ -24,7 +24,7 @@ CONTEST_POLLS = 2  # A live holder has written its claim back after this many of
 
 
 class Epoch(NamedTuple):
-    """The position of a pod among all those that have had its name in one training."""
+    """The attempt and incarnation of a pod. A later pod of the same replica has a higher epoch."""
 
     attempt: int
     incarnation: int
@@ -61,7 +61,7 @@ class Fence:
 
     @property
     def error(self) -> Superseded | None:
-        """Return the error to end with, if a poll has found that this process is superseded."""
+        """Return the `Superseded` error if a poll has found that this process was replaced, or else None."""
         return Superseded(self._verdict) if self._verdict else None
 
     def poll(self, timeout: float | None = None) -> None:
@@ -74,7 +74,10 @@ class Fence:
             raise error
 
     def await_contest(self) -> None:
-        """If the first poll has overwritten a newer claim, wait for its owner's answer. Raises Superseded."""
+        """Wait and poll again if the first poll found a newer claim, to see whether that claim's owner is alive.
+
+        A live owner writes its claim back. Raises Superseded in that case.
+        """
         if self._has_started and self._is_newer(self._first):
             time.sleep(CONTEST_POLLS * self._launch.timeouts.fence)
             with suppress(PacelineError, OSError):
@@ -83,7 +86,7 @@ class Fence:
             raise error
 
     def check(self) -> None:
-        """Raise Superseded if the fence has a newer claim now. A fence that cannot be read refuses nothing.
+        """Raise Superseded if the fence holds a newer claim now. Do nothing if the fence cannot be read.
 
         This cannot recognize a stale claim, so use it to refuse a write, and never to end a process.
         """

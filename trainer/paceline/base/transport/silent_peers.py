@@ -26,7 +26,10 @@ _watched: dict[socket.socket, "WeakMethod[Callable[[], None]]"] = {}
 
 
 def watch(connection: socket.socket, on_silence: Callable[[], None]) -> None:
-    """Call this method from another thread if the peer's machine is silent, unless the connection is closed first."""
+    """Watch a connection until it is closed, and call `on_silence` if the peer's machine stops answering.
+
+    `on_silence` must be a bound method. It is held weakly, and called from another thread.
+    """
     with suppress(OSError, ValueError):
         address = ipaddress.ip_address(connection.getpeername()[0])
         if (getattr(address, "ipv4_mapped", None) or address).is_loopback or not tcp_state.KNOWN:
@@ -61,7 +64,7 @@ def _check_all() -> None:
 
 
 def _check(connection: socket.socket, on_silence: Callable[[], None] | None) -> bool:
-    """Return True if the connection is still to be watched."""
+    """Call `on_silence` if the peer has not answered for too long. Return True to keep watching the connection."""
     with suppress(OSError):  # It has been closed.
         if on_silence is not None and tcp_state.unanswered_seconds(connection) < SILENT_SECONDS:
             return True
@@ -71,7 +74,7 @@ def _check(connection: socket.socket, on_silence: Callable[[], None] | None) -> 
 
 
 def _forget_after_fork() -> None:
-    """A child has no thread, and must leave its parent's connections alone."""
+    """Reset the module's state in a forked child, which has no watcher thread and must not watch these sockets."""
     global _lock  # noqa: PLW0603
     _lock = threading.Lock()
     _watched.clear()

@@ -1,4 +1,4 @@
-"""Follow the calls of torch's GradScalers, to undo their factor without waiting for the device."""
+"""Hook torch's GradScaler, to recover the unscaled loss without synchronizing with the device."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ class _Call(NamedTuple):
 
 
 class LossScaling:
-    """The observer of all scalers. It calls `updated` when a scaler ends an iteration, with or without a step."""
+    """An observer of every GradScaler in the process.
+
+    It calls `updated` on each `scaler.update()`, whether or not the optimizer's step was skipped.
+    """
 
     def __init__(self, updated: Callable[[], None]) -> None:
         self._updated = updated
@@ -48,11 +51,11 @@ class LossScaling:
 
     @property
     def is_in_use(self) -> bool:
-        """Return True if a scaled loss awaits its backward pass."""
+        """Return True if a loss has been scaled but not yet backpropagated."""
         return bool(self._calls)
 
     def unscaled(self, root: torch.Tensor) -> torch.Tensor | None:
-        """Return the root of a backward pass without the scaler's factor, or None if that is unknown."""
+        """Return the tensor that is being backpropagated, without the scaler's factor, or None if that is unknown."""
         for index, call in enumerate(self._calls):
             if call.result() is root:
                 del self._calls[index]

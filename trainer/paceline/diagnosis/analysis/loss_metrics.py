@@ -1,4 +1,4 @@
-"""Export the loss of all workers together, and the learning rate. Their series do not grow with the workers."""
+"""Export the loss over all workers and the learning rate as metrics. There are no per-worker series."""
 
 import math
 from collections.abc import Iterable, Sequence

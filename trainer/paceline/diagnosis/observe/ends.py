@@ -1,7 +1,7 @@
-"""Record how the processes and the command of one observer have ended.
+"""Record how an observed command and its processes have exited.
 
-The observer's analysis combines the command's exit code with the `exception_notes` of its processes, and writes it to
-`attempts/ends/OBSERVER.json`.
+An *observer* is the process that runs the user's command on one machine. Its analysis combines the command's exit code
+with the `exception_notes` of the command's processes, and writes the result to `attempts/ends/OBSERVER.json`.
 """
 
 import os
@@ -32,7 +32,7 @@ FROM_OTHERS = (*INTERRUPTS, signal.SIGKILL)  # Lightning kills its first rank on
 
 
 class CommandEnd(msgspec.Struct):
-    """The end of one observer's command."""
+    """The record of how one observer's command, and the ranks in it, have exited."""
 
     exit_code: int
     signal: int = 0  # That the observer has received.
@@ -57,7 +57,11 @@ def read_notes(settings: Settings) -> list[Note]:
 
 
 def of_command(settings: Settings, exit_code: int, received: int, output: str = "") -> CommandEnd:
-    """Return the end of this observer's command. The end of its `output` may say why a rank has aborted."""
+    """Build the `CommandEnd` of this observer's command from its exit code and its processes' notes.
+
+    `received` is the signal that the observer got, or 0. `output` is the end of the command's output, which may say why
+    a rank aborted.
+    """
     notes = read_notes(settings) if exit_code else []
     running = {each.rank: each for each in notes if each.step is not None and each.rank is not None}
     by_pid = {each.pid: rank for rank, each in running.items()}
@@ -102,7 +106,10 @@ def _explained_aborts(
 
 
 def written_output(path: str = "/proc/self/fd/2", start: int = 0) -> str:
-    """Return the end of a standard error, by default this process's, from `start` on, or "" unless it is a file."""
+    """Return the last part of the stderr file at `path`, from the offset `start` at the earliest.
+
+    The default is this process's stderr. Return "" if it is not a regular file.
+    """
     with suppress(OSError, ValueError):
         status = os.stat(path)
         if stat.S_ISREG(status.st_mode):
@@ -139,7 +146,7 @@ def observers(root: Path) -> set[str]:
 
 
 def read(root: Path, names: Set[str]) -> dict[str, CommandEnd]:
-    """Return the readable ends of these observers."""
+    """Read the `CommandEnd` of each named observer, skipping those that cannot be read."""
     found = {}
     for name in sorted(names):
         with suppress(SpecError, msgspec.DecodeError):

@@ -51,7 +51,10 @@ class Note:
 
 
 class StepNote:
-    """The note with one rank's last step, which is overwritten in place. Without a writable file, there is none."""
+    """A line in the notes file that holds one rank's last step, and is overwritten at each step.
+
+    It does nothing if the file is not writable.
+    """
 
     def __init__(self, settings: Settings, rank: int, gpu: str) -> None:
         self._descriptor: int | None = None
@@ -83,7 +86,10 @@ def _error_file() -> tuple[str, int] | None:
 
 
 def note(error: BaseException, settings: Settings, rank: int | None = None) -> None:
-    """Note the exception that ends this process, which has `rank` in its process group if known. Raises OSError."""
+    """Append the exception that ends this process to the notes file.
+
+    `rank` is the process's rank, if known. Raises OSError.
+    """
     notes = list(_notes(error, rank))
     if settings.is_private and len(notes) == 1 and notes[0].restart is not None:
         described = failure.describe(error)

@@ -51,10 +51,10 @@ MISSING = (
 
 
 class JobStatistics:
-    """The statistics of one attempt, whose `Roster` it is too. Times are from time.monotonic.
+    """The statistics of one attempt of an observed job. It also serves as their `Roster` of running ranks.
 
-    It creates its own metrics and keeps no step log, unless it is given them. `stall_seconds` are the user's own,
-    and a tracker in `stalls` has its own limits.
+    By default, it creates its own metrics, keeps no step log, and detects stalls with the user's `stall_seconds`. Pass
+    `instruments`, `log` or `stalls` to replace those defaults. Times are from time.monotonic.
     """
 
     def __init__(
@@ -168,7 +168,7 @@ class JobStatistics:
         commands: Mapping[str, CommandEnd],
         starting: Mapping[int, IdleReport] | None = None,
     ) -> None:
-        """Update `stalls` and `hang`, and announce the events. `starting` are ranks that have yet to begin a log."""
+        """Update `stalls` and `hang`, and print any change. `starting` has reports of ranks that have no log yet."""
         self._is_silent = now - max(self._heard.values(), default=now) > SILENT_SECONDS
         self.hang = None
         reports = self.reports(observers, commands) | dict(starting or {})
@@ -196,7 +196,7 @@ class JobStatistics:
         commands: Mapping[str, CommandEnd],
         starting: Sequence[Starting] = (),
     ) -> Conclusion:
-        """Return the outcome and its explanation. `observers` are those of the ranks that have a log."""
+        """Return the job's outcome and its explanation. `observers` maps each rank that has a log to its observer."""
         self.find_stall(now, observers, commands)
         ranks = self.processes(self.reports(observers, commands))
         ranks = {rank: ranks[rank] for rank in (*self.ended, *ranks)}  # In the order in which their ends were read.
@@ -208,7 +208,7 @@ class JobStatistics:
         return Conclusion(result, found)
 
     def notices(self) -> list[str]:
-        """Return sentences about the ranks that the statistics lack."""
+        """Return notices for the user about ranks that are missing, silent or without a process group."""
         notices = []
         size = self._job.world_size
         if not self._job.is_ring:

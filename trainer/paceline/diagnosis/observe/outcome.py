@@ -33,7 +33,10 @@ def conclude(
     stall: Explanation | None = None,
     starting: Sequence[Starting] = (),
 ) -> Conclusion:
-    """Return the outcome. `observers` are those of the ranks that have a log, and `starting` the other processes."""
+    """Decide whether the job succeeded, failed or was interrupted, and why.
+
+    `observers` maps each rank that has a log to its observer, and `starting` holds the processes that have no log yet.
+    """
     with_positions = _with_positions(with_ends(ranks, observers, commands), starting, observers)
     processes = _by_blame(with_positions, commands)
     failed = [each for each in processes if each.has_failed]
@@ -57,7 +60,7 @@ def conclude(
 def _standstill(
     ranks: Mapping[int, Process], starting: Sequence[Starting], logged: Collection[int]
 ) -> Explanation | None:
-    """Say where an interrupted job stood, if it had stood there for a while. That need not have been a hang."""
+    """Describe where an interrupted job had been idle for a while, or return None. It need not have been a hang."""
     idle = {rank: each.idle for rank, each in ranks.items() if each.idle and each.idle.seconds >= STANDSTILL_SECONDS}
     if idle:
         rank = min(idle, key=lambda rank: (bool(idle[rank].waiting), rank))  # The others may wait for it.
@@ -70,7 +73,7 @@ def _standstill(
 
 
 def _why_not_started(starting: Sequence[Starting], logged: Collection[int], commands: Mapping[str, CommandEnd]) -> str:
-    """Return the message if the ranks or their launchers have never all met, or else ""."""
+    """Return why the ranks or their launchers never completed the rendezvous, or "" if that is not the failure."""
     launcher = next((each.rendezvous for each in commands.values() if each.rendezvous), None)
     if launcher is not None and not logged:
         has_waited = launcher.is_victim or launcher.error in MISSED_NODES
@@ -95,7 +98,7 @@ def _with_positions(
 def with_ends(
     ranks: Mapping[int, Process], observers: Mapping[int, str], commands: Mapping[str, CommandEnd]
 ) -> dict[int, Process]:
-    """Return the ranks' states with what their observers know about their ends."""
+    """Return the ranks' states with the exit codes, errors and last steps that their observers recorded."""
     processes = dict(ranks)
     logged = defaultdict[str, set[int]](set)
     for rank, observer in observers.items():

@@ -54,7 +54,9 @@ log = logging.getLogger("paceline")
 
 
 class ObservedRank:
-    """One process that has imported torch. It becomes a rank once it trains, and so may any of its forks before that.
+    """The measuring of one process that has imported torch.
+
+    The process starts logging as a rank once it trains. So may a process that it forks before then.
 
     The training thread only queues steps, and notes their number in a local file. All access to the folder is
     in other threads, because it may hang.
@@ -83,7 +85,7 @@ class ObservedRank:
         self.observe_ddp = ScriptHooks(self._probe, self).observe_ddp
 
     def started(self, model: TrainedModel, phase_hooks: PhaseHooks) -> Waiting:
-        """Start the log."""
+        """Start the thread that writes this rank's log, when training begins. Return the tracker of its waits."""
         self._start.stop()
         in_group = dist.is_available() and dist.is_initialized()
         rank, world_size = (dist.get_rank(), dist.get_world_size()) if in_group else (0, 1)
@@ -120,7 +122,7 @@ class ObservedRank:
         self._optimizer_calls += 1
 
     def step_ended(self) -> None:
-        """Queue a step, unless the log is not being written."""
+        """Queue a finished step for the log. The step is dropped if the log cannot be written."""
         now = time.perf_counter()
         self._steps += 1
         if self._step_note is not None:
@@ -137,7 +139,10 @@ class ObservedRank:
             self._reporter.report({"loss": values["loss"]})
 
     def _allow_dumps(self) -> bool:
-        """Let the pod get this process's stacks even if a call holds the GIL. Return False if that is impossible."""
+        """Register a signal that dumps this process's stacks, even while a call holds the GIL.
+
+        The pod's supervisor uses it. Return False if the dump file cannot be opened.
+        """
         with suppress(OSError):
             file = rank_logs.dump_file(self._folder, os.getpid()).open("ab")  # faulthandler keeps it open.
             faulthandler.register(own_stacks.DUMP_SIGNAL, file, all_threads=True, chain=True)
@@ -145,7 +150,10 @@ class ObservedRank:
         return False
 
     def _end_if_lingering(self, exits: Exits, end_log: Callable[[], object]) -> None:
-        """If the script fails but its other threads keep the process alive, record its end. Its peers wait for it."""
+        """Record the script's failure if other threads keep the process alive after the main thread has failed.
+
+        Otherwise the other ranks would wait for this one forever. A supervised process also exits.
+        """
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         threading.main_thread().join()
         error = getattr(sys, "last_value", None) or exits.failed()
@@ -245,6 +253,6 @@ class ObservedRank:
 
 
 def _note_unused_gpus(device: torch.device) -> list[str]:
-    """Return the note for a process without other ranks, if it leaves visible GPUs unused."""
+    """Return a note, in a list, if a single-process job leaves visible GPUs unused. Otherwise return []."""
     used, visible = devices.used_and_visible(device) or (0, 0)
     return [health.UNUSED_GPUS.format(used=used, visible=visible)] if 0 < used < visible else []

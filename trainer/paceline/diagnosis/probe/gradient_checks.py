@@ -1,4 +1,4 @@
-"""Notice an optimizer that steps without gradients, and record what is known about the cause. Nothing reads a value."""
+"""Detect an optimizer that steps without gradients, and record the likely cause. No tensor's value is read."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _History:
 
 
 class GradientChecks:
-    """The checks of one process. They keep no model or optimizer alive."""
+    """A checker that the optimizers of one process get gradients. It holds models and optimizers only weakly."""
 
     def __init__(self, losses: StepLosses) -> None:
         self.missing: MissingGradients | None = None  # The thread that reports reads this.
@@ -36,11 +36,11 @@ class GradientChecks:
         self._histories = WeakKeyDictionary[Optimizer, _History]()
 
     def add_model(self, module: torch.nn.Module) -> None:
-        """Compare the optimizers' parameters with this model's."""
+        """Register a model, whose parameters are later compared with those in the optimizers."""
         self._models.add(module)
 
     def check(self, optimizer: Optimizer) -> None:
-        """Check an optimizer's step, when its gradients should exist."""
+        """Check whether the optimizer has gradients, and update `missing`. Call this at each step."""
         history = self._histories.get(optimizer)
         if history is None:
             history = self._histories[optimizer] = _History(passes=self._losses.passes)

@@ -42,7 +42,7 @@ class QueuedOptimizerStep(NamedTuple):
 
 
 class StepLosses:
-    """The losses of one process. It keeps no optimizer alive.
+    """A recorder of each optimizer's loss and learning rate in one process. It holds optimizers only weakly.
 
     `passes` counts all backward passes, `passes_without_step` those since an optimizer's step, and `skipped_steps` the
     latest steps that a GradScaler has skipped in a row.
@@ -65,7 +65,10 @@ class StepLosses:
         self._with_gradient: torch.Tensor | None = None  # A parameter that had one after the latest pass.
 
     def observe(self) -> None:
-        """Observe the backward passes, until another observer takes over and calls the next two methods."""
+        """Install a hook that calls `backward_begins` and `backward_ended` around each backward pass.
+
+        An observer that replaces the hook later must call those two methods itself.
+        """
 
         def begin(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> entry_points.AfterCall | None:
             if autograd.is_in_backward() or not self._clock.is_training_thread():
@@ -96,7 +99,7 @@ class StepLosses:
 
     @fail_safe("the loss")
     def backward_ended(self, _: Any = None) -> None:
-        """Note a parameter that has a gradient, to see whether the script clears it before the step."""
+        """Remember one parameter that has a gradient, to detect a `zero_grad()` before the next step."""
         if self._with_gradient is None:
             self._with_gradient = with_gradient(self._numbers)
 
@@ -106,7 +109,7 @@ class StepLosses:
 
     @fail_safe("the loss")
     def optimizer_stepped(self, optimizer: Optimizer) -> None:
-        """Give an optimizer the loss of the passes since the previous step."""
+        """Record an optimizer's step, with its learning rates and the loss summed since the previous step."""
         number = self._numbers.get(optimizer) or self._number(optimizer)
         is_known = not self._is_unknown and (self._was_scaled or not self.has_half_weights)
         total = self._total if is_known else None
@@ -138,7 +141,10 @@ class StepLosses:
             self._total = value if self._total is None else self._total + value
 
     def _number(self, optimizer: Optimizer) -> int:
-        """Number a new optimizer. It continues the curve of one that is gone, or that had the same parameters."""
+        """Assign a number to a new optimizer, which identifies its loss curve.
+
+        It reuses the number of an optimizer with the same first parameter, or else the lowest unused number.
+        """
         first = _first_parameter(optimizer)
         same = (number for other, number in self._numbers.items() if _first_parameter(other) is first)
         free = set(range(1, MAX_OPTIMIZERS + 1)).difference(self._numbers.values())
@@ -173,7 +179,7 @@ def _first_parameter(optimizer: Optimizer) -> torch.Tensor | None:
 
 
 def _is_readable(value: Any) -> bool:
-    """Return True for a real scalar that is whole on this worker, and can be read without a wait."""
+    """Return True for a floating-point scalar tensor that is not sharded and can be read without blocking."""
     if not isinstance(value, torch.Tensor) or value.numel() != 1 or not value.is_floating_point():
         return False
     is_whole = all(placement.is_replicate() for placement in getattr(value, "placements", ()))
@@ -181,7 +187,7 @@ def _is_readable(value: Any) -> bool:
 
 
 def _queued(value: Any) -> float | Readback | None:
-    """Return a number, or start copying it from the device. Return None for anything else."""
+    """Return a scalar as a float, or as a `Readback` if it is on a device. Return None for other values."""
     if isinstance(value, (int, float)):
         return float(value)
     if not _is_readable(value):

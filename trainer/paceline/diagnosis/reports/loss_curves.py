@@ -72,7 +72,7 @@ class LossCurves(Struct, frozen=True):
 
 
 class LossRecorder:
-    """The growing curves of one training. Not thread-safe."""
+    """A recorder that builds one training's loss and learning-rate curves, step by step. Not thread-safe."""
 
     def __init__(self) -> None:
         self._curves = Curves(BINS)
@@ -138,7 +138,7 @@ class LossRecorder:
 
 
 def joined(*attempts: LossCurves) -> LossCurves:
-    """Return the curves of these attempts, one after another."""
+    """Concatenate the curves of several attempts, with a restart marked between each two."""
     recorder = LossRecorder()
     for attempt in attempts:
         recorder.append(attempt)

@@ -87,7 +87,7 @@ class Facts:
 
     @property
     def can_reject(self) -> bool:
-        """Return True if the run has servers, or has rejected a gradient without them."""
+        """Return True if gradients can be rejected in this run: it has parameter servers, or some were rejected."""
         return not self.mode.ring or any(totals.rejected for totals in self.steps.workers.values())
 
     @cached_property
@@ -382,7 +382,10 @@ def _curves(facts: Facts, metric: str) -> list[Line]:
 
 
 def colour_of(worker: int, facts: Facts) -> str:
-    """Return the CSS class of a worker's colour. It follows from the rank, unless a worse worker's curve has it."""
+    """Return the CSS class of a worker's colour.
+
+    The rank selects it, unless a slower worker already has that colour.
+    """
     drawn = facts.worst_first if len(facts.worst_first) <= COLOURS else facts.worst_first[:WORST]
     colours: dict[int, int] = {}
     for rank, _ in drawn:

@@ -27,7 +27,7 @@ class _Counters(NamedTuple):
 
 
 class Activity:
-    """The activity of this process and its descendants, in windows of at most `seconds`."""
+    """A detector of I/O in this process and of I/O or CPU use in its descendants, over windows of at most `seconds`."""
 
     def __init__(self, seconds: float = WINDOW_SECONDS) -> None:
         self._window = min(seconds, WINDOW_SECONDS)
@@ -38,7 +38,10 @@ class Activity:
         self._before = None
 
     def has_worked(self, now: float, thread: int | None = None) -> bool:
-        """Return True if a window with work has just ended. Any byte of the thread with this native ID counts."""
+        """Return True if a measuring window has just ended and there was activity in it.
+
+        `thread` is the native ID of a thread for which any I/O at all counts as activity.
+        """
         before = self._before
         if before is not None and now < before.at + self._window:
             return False

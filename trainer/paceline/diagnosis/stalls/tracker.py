@@ -33,7 +33,7 @@ CONFIRM_SECONDS = 5.0
 
 
 class Event(Enum):
-    """Something that has happened to a stall."""
+    """A change in the state of a stall, as returned by `StallTracker.update`."""
 
     BEGAN = auto()
     CHANGED = auto()  # It has another cause or other workers.
@@ -55,7 +55,7 @@ class Stall:
 
     @property
     def hung(self) -> tuple[int, ...]:
-        """Return the workers that are stuck, which may be their machines' fault."""
+        """Return the ranks that hang, as opposed to those that wait for them. Their machines may be at fault."""
         return self.explanation.workers if self.explanation.cause == FailureCause.HANG else ()
 
     def differs_from(self, other: "Stall") -> bool:
@@ -68,26 +68,27 @@ class Stall:
         return printable(self.explanation.message, HEADLINE_LENGTH)
 
     def where(self) -> str:
-        """Return the stacks of the hung workers, or else of all, in one bounded line."""
+        """Return the stacks of the hung workers in one truncated line. If none hangs, use all idle workers."""
         groups = self._groups(set(self.hung or self.reports))[:MESSAGE_GROUPS]
         length = MESSAGE_LENGTH - len(self.headline())
         return "; ".join(stacks.one_line(group, length // len(groups)) for group in groups)
 
     def log_text(self, most: int = LOGGED_GROUPS) -> str:
-        """Return the headline with the full stacks of at `most` so many groups of workers, the hung ones first."""
+        """Return the headline and the full stacks of up to `most` groups of workers, the hung workers first."""
         groups = self._groups(set(self.hung)) + self._groups(self.reports.keys() - set(self.hung))
         more = len(groups) - most
         rest = [f"{more} more groups are not shown; see `paceline stacks`"] if more > 0 else []
         return "\n".join([self.headline(), *stacks.lines(groups[:most]), *rest])
 
     def ending(self, timeout: float) -> str:
-        """Return the sentence with which this stall ends an attempt."""
+        """Return the error message for an attempt that is aborted because this stall exceeded `timeout`."""
         return f"{self.headline()}; the limit is {limits.words(timeout)}, so raise it if this pause is expected"
 
     def has_passed(self, now: float, workers: Sequence[Process]) -> bool:
-        """Return True if this stall can no longer explain a failure.
+        """Return True if this stall is over, so that it can no longer explain a failure.
 
-        A step proves nothing on a device: when NCCL's watchdog aborts a collective, a worker may make some more.
+        On a GPU, a further step does not show that it is over: after NCCL's watchdog aborts a collective, a worker may
+        still complete some steps.
         """
         own = [each for each in workers if each.rank in self.steps]
         if now > self.found_at + AFTERMATH_SECONDS or sum(each.has_finished for each in own) == len(self.steps):
@@ -96,7 +97,10 @@ class Stall:
         return has_stepped and not any(report.on_device for report in self.reports.values())
 
     def with_true_steps(self, workers: Sequence[Process]) -> Sequence[Process]:
-        """Return the workers without any steps that a device made after an abort, while another worker stood still."""
+        """Return the workers with their step counts capped, if one worker is still at the step of this stall.
+
+        On a GPU, the others can complete steps after NCCL aborts a collective, and those are not real progress.
+        """
         known = {rank: step for rank, step in self.steps.items() if step is not None}
         still = [known[each.rank] for each in workers if each.rank in known and each.step == known[each.rank]]
         if not still or not any(report.on_device for report in self.reports.values()):
@@ -109,7 +113,11 @@ class Stall:
         ]
 
     def has_blocked_for(self, seconds: float) -> bool:
-        """Return True if workers with hidden waits have stood still, and one has been in a wait, for this long."""
+        """Return True if the stall has lasted `seconds`, in a job whose waits Paceline cannot time itself.
+
+        All reporting workers must have been idle for that long. The stacks of the hung workers, and of at least one
+        waiting worker, must not have changed in that time.
+        """
         is_idle = all(report.native and report.seconds >= seconds for report in self.reports.values())
         still = {worker for worker, report in self.reports.items() if report.still_seconds >= seconds}
         # A worker whose stack changes is busy, for example with preparing data for the others.
@@ -120,18 +128,20 @@ class Stall:
 
 
 class StallTracker:
-    """The stall state of one attempt.
+    """The stall detector of one attempt.
 
-    There is a stall if a worker that hangs has been idle for the stall limit, or if all workers have. The limit comes
-    from `stalls.limit`, so it precedes `timeout`. While a worker waits, it also precedes the timeout of the script's
-    collectives, which the reports carry. A user's own `stall_seconds` apply regardless of both.
+    There is a stall if a hung worker has been idle for the stall limit, or if all workers have. `stalls.limit` computes
+    that limit so that it is shorter than `timeout`. While a worker waits, the limit is also shorter than the timeout of
+    the script's collectives, which the reports carry. If the user has set `stall_seconds`, that value is the limit
+    instead.
 
-    A stall times out after `timeout`, by default never. With `may_extend`, a longer timeout of the script wins.
-    `stall_timeout` is stricter about what a hang is, and so may be much shorter: every worker must have stood still. A
-    stall is reported before it too. `hint` is a sentence that the reports of a stall end with.
+    A stall times out after `timeout`, by default never. With `may_extend`, the script's collective timeout applies if
+    it is longer. `stall_timeout` has a stricter condition, and so may be much shorter: every worker must have stood
+    still for that long. A stall is also reported before `stall_timeout` expires. `hint` is a sentence that is appended
+    to each message about a stall.
 
-    A worker that fails stops reporting, which must not end or change the stall. So `latest` outlasts `current` until
-    the stall has passed, and nothing changes any more once a worker is known to have failed or been stopped.
+    A worker that fails stops reporting, which must not end or change the stall. So `latest` is kept after `current` is
+    cleared, until `Stall.has_passed`. It is frozen once a worker is known to have failed or been stopped.
     """
 
     def __init__(
@@ -154,14 +164,14 @@ class StallTracker:
 
     @property
     def explanation(self) -> Explanation | None:
-        """Return the explanation of the latest stall, unless that has passed or names no cause."""
+        """Return the explanation of the latest stall, or None if the stall is over or its cause is unknown."""
         stall = self.latest
         return stall.explanation if stall and stall.explanation.cause != FailureCause.UNKNOWN else None
 
     def update(
         self, now: float, workers: Sequence[Process], reports: Mapping[int, IdleReport], step: float, is_at_rest: bool
     ) -> list[Event]:
-        """Judge the reports of the idle workers, and return what has happened since the last call.
+        """Update the stall state from the idle workers' reports, and return the events since the last call.
 
         Args:
             now: The time in seconds, on any one clock.

@@ -48,7 +48,10 @@ class Script:
 
 
 def of_torchrun(arguments: Sequence[str], launch: ProcessSettings, is_legacy: bool = False) -> Script:
-    """Return the script of torchrun, or of torch.distributed.launch if `is_legacy`. Raises UsageError."""
+    """Parse the arguments of torchrun, and return the command that it would run for this rank.
+
+    With `is_legacy`, they are the arguments of torch.distributed.launch. Raises UsageError.
+    """
     parser = import_module("torch.distributed.run").get_args_parser()
     parser.prog = "torchrun"
     parser.set_defaults(nnodes=os.environ.get("PET_NNODES"), nproc_per_node=os.environ.get("PET_NPROC_PER_NODE"))
@@ -71,7 +74,10 @@ def of_torchrun(arguments: Sequence[str], launch: ProcessSettings, is_legacy: bo
 
 
 def of_accelerate(arguments: Sequence[str], launch: ProcessSettings) -> Script:
-    """Return the script of `accelerate launch`, with the variables that hold its settings. Raises UsageError."""
+    """Parse the arguments of `accelerate launch`, and return the command that it would run for this rank.
+
+    The command's environment holds Accelerate's settings. Raises UsageError.
+    """
     parser = import_module("accelerate.commands.launch").launch_command_parser()
     flags = parser.parse_args(arguments)
     spec = launch.spec

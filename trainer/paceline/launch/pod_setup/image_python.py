@@ -33,7 +33,11 @@ class ImagePython:
 
     @classmethod
     def find(cls) -> Self | None:
-        """Return `python` or `python3`, or None if the PATH has neither. A system may keep an old one as `python`."""
+        """Return the image's Python 3, or None if the PATH has none.
+
+        Both `python` and `python3` are tried and a recent one is preferred, because a system may keep an old version as
+        `python`.
+        """
         names = ("python", "python3") if own_python.is_running() else (sys.executable,)
         found = []
         for program in filter(None, map(shutil.which, names)):

@@ -48,7 +48,10 @@ class Interpreter:
         return cls(sys.executable, prefix + paceline_runtime.PYTHON + suffix, platform.machine(), has_glibc)
 
     def problem(self, architecture: str, pythons: Collection[str]) -> str | None:
-        """Return why a copy for this architecture and these Pythons cannot run here, with the cure, or None."""
+        """Return why Paceline's runtime image cannot run on this Python, and how to fix that, or None if it can.
+
+        `architecture` and `pythons` are what the runtime image supports.
+        """
         if self.architecture != architecture:
             cure = f"use an image for {architecture}, or build Paceline's runtime image for {self.architecture}"
             return f"it is for {self.architecture}, but Paceline's runtime image is for {architecture}; {cure}"
@@ -61,7 +64,7 @@ class Interpreter:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run the module that the first argument names, or exit with the reason why the image cannot."""
+    """Run the module named by the first argument, or exit with a message if the user's image cannot run it."""
     if os.getpid() == 1:  # PID 1 ignores a signal for which it has no handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     if own_python.is_running():

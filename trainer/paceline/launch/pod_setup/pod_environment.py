@@ -1,4 +1,4 @@
-"""Provide what a pod lacks and torch or a script would fail without: a temporary folder, a user name and a home."""
+"""Provide a temporary folder, a user name and a home folder if the pod lacks them. torch and scripts need these."""
 
 import getpass
 import os
@@ -14,7 +14,10 @@ CACHE = ".cache"
 
 
 def complete() -> None:
-    """Change this process's variables where the pod needs that. Nothing changes if no folder is writable."""
+    """Set USER, TMPDIR, HOME and PATH in this process, where the pod's values are missing or unusable.
+
+    A variable that needs a new folder is left alone if no folder is writable.
+    """
     try:
         getpass.getuser()
     except (KeyError, OSError):  # `runAsUser` names a user that the image does not know.
@@ -25,7 +28,7 @@ def complete() -> None:
 
 
 def _folder(name: str) -> Path:
-    """Create a folder in the copy's volume or, without a copy, in the temporary folder."""
+    """Create a folder in the volume of the injected Paceline or, without injection, in the temporary folder."""
     if not paceline_runtime.IS_COPY:
         return Path(tempfile.mkdtemp(prefix=f"paceline-{name}-"))
     folder = Path(paceline_runtime.ROOT, name)
@@ -41,7 +44,10 @@ def _provide_temporary_folder() -> None:
 
 
 def _provide_home() -> None:
-    """Replace a home that is not writable. The new one links to the old one's files, such as credentials and models."""
+    """Point HOME to a new folder if it is not writable.
+
+    The new folder links to the old one's files, such as credentials and models.
+    """
     old = Path(os.environ.get("HOME") or "/")
     if "HOME" in os.environ and _can_be_written(old):
         return
@@ -69,7 +75,7 @@ def _link_entries(source: Path, target: Path) -> None:
 
 
 def _provide_python() -> None:
-    """Let `python` name an image's `python3`, because `paceline submit` starts a script with it."""
+    """Put a `python` link on the PATH if the image has only `python3`, because `paceline submit` runs `python`."""
     if paceline_runtime.IS_COPY and shutil.which("python") is None and (python := shutil.which("python3")):
         programs = _folder("bin")
         with suppress(FileExistsError):

@@ -21,7 +21,9 @@ def name_of(requirement: str) -> str:
 
 
 def names(requirements: Sequence[str], folders: Sequence[Path], pip_index: str) -> set[str]:
-    """Return the packages that pip must not look up, given the folders of a project and of its workspace.
+    """Return the names of the private packages, which pip must not look up in its index.
+
+    `folders` are those of the project and of its workspace.
 
     Raises ValueError, TypeError or AttributeError if a file is malformed.
     """
@@ -70,7 +72,7 @@ def _indexes(tool: Table) -> Iterator[Table]:
 
 
 def _sources(tool: Table) -> Iterator[tuple[str, Table]]:
-    """Yield each package with each of its sources. It can have one per platform."""
+    """Yield (package, source) for each source in the uv and Poetry tables. A package can have one per platform."""
     for table in (tool.get("uv", {}).get("sources", {}), tool.get("poetry", {}).get("dependencies", {})):
         for name, value in table.items():
             sources = value if isinstance(value, list) else [value]

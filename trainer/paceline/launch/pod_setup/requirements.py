@@ -25,12 +25,14 @@ NO_PYTHON = "the image has no Python 3 on its PATH; set PATH in the container's 
 
 
 def packages(environment: Path) -> list[str]:
-    """Return the folder of an environment's packages in a list, which is empty if there is no such environment."""
+    """Return a virtual environment's site-packages folder as a list, which is empty if it does not exist."""
     return [str(folder) for folder in environment.glob("lib/*/site-packages")]
 
 
 def install(code: Path, script_folder: Path, environment: Path) -> None:
-    """Install the requirements of the code's folder and the script's. Raises UsageError.
+    """Install the requirements listed in `code` and `script_folder` into the virtual environment `environment`.
+
+    Raises UsageError.
 
     Only the top folder's requirements.txt must install. Other lists may describe more than the script needs.
     """
@@ -55,7 +57,11 @@ def install(code: Path, script_folder: Path, environment: Path) -> None:
 
 
 def _listed_in(folder: Path, code: Path) -> tuple[Path, list[str], set[str]]:
-    """Return the file with a folder's requirements, pip's arguments for them, and the packages not to look up."""
+    """Find a folder's requirements.txt or pyproject.toml.
+
+    Return the file, pip's arguments for installing its requirements, and the private packages, which must not be looked
+    up in a public index.
+    """
     if (folder / REQUIREMENTS).is_file():
         return folder / REQUIREMENTS, ["--requirement", REQUIREMENTS], set()
     project = folder / PROJECT
@@ -78,13 +84,16 @@ def _listed_in(folder: Path, code: Path) -> tuple[Path, list[str], set[str]]:
 
 
 def _frozen(name: str, path: Sequence[str]) -> str:
-    """Return a constraint that allows only the installed version of a package, or else none."""
+    """Return a pip constraint that pins a package to its installed version, or forbids it if it is not installed."""
     version = _version(name, path)
     return f"{name}<0" if version is None else f"{name}==={version}"
 
 
 def _install(python: ImagePython, arguments: list[str], private: set[str], folder: Path, environment: Path) -> bool:
-    """Run pip, and return True if it succeeds. It sees the image's packages, and keeps those that fit."""
+    """Run pip in a virtual environment, and return True if it succeeds.
+
+    The environment includes the image's packages, so pip keeps those that satisfy the requirements.
+    """
     scratch = environment / "tmp"  # The root file system may be read-only.
     if not environment.exists():
         if subprocess.run([python.program, "-I", "-m", "venv", "--without-pip", environment], check=False).returncode:
@@ -116,7 +125,7 @@ def _install(python: ImagePython, arguments: list[str], private: set[str], folde
 
 
 def _pip(python: ImagePython) -> list[str]:
-    """Return Python's arguments that run pip: the image's, or else that in the pod's copy of Paceline."""
+    """Return the Python arguments that run pip: the image's pip, or else the one that Paceline has brought."""
     safe_path = ["-P"] if python.is_recent else []
     if paceline_runtime.IS_COPY and not python.has_pip:
         return [*safe_path, os.path.join(paceline_runtime.unpacked("pip"), "pip/__pip-runner__.py")]

@@ -40,7 +40,7 @@ def main(arguments: Sequence[str], folder: Path = Path(FOLDER)) -> int:
 
 
 def activated(variables: Mapping[str, str], folder: Path = Path(FOLDER)) -> dict[str, str]:
-    """Return the environment variables with the installed requirements first on the search paths, if there are any."""
+    """Return `variables` with the submitted code's virtual environment, if any, first on PATH and PYTHONPATH."""
     packages = requirements.packages(folder / ENVIRONMENT)
     if not packages:
         return dict(variables)
@@ -64,7 +64,10 @@ def _unpack(location: str, sha256: str, folder: Path) -> None:
 
 
 def _joined(first: Path, target: Path) -> Path:
-    """Return the whole archive. One that exceeds a Secret's size continues in NAME.01, NAME.02 and so on."""
+    """Return the path of the complete archive, joining its parts into `target` if there are several.
+
+    An archive that exceeds a Secret's size limit continues in NAME.01, NAME.02 and so on.
+    """
     more = sorted(first.parent.glob(f"{first.name}.[0-9][0-9]"))
     if not more:
         return first

@@ -20,7 +20,7 @@ PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+)(?:, in (.*))?$', re.MULT
 
 
 class Child:
-    """A started process, which writes its failure record to `failure_file`. Its owner waits for it."""
+    """A child process, which writes its failure record to `failure_file`. The code that started it must reap it."""
 
     def __init__(self, name: str, process: "subprocess.Popen[bytes]", failure_file: Path | None) -> None:
         self.name = name
@@ -49,14 +49,20 @@ class Child:
             tree.send(target, number)
 
     def kill(self, why: str) -> None:
-        """Kill the process, its script and any group that it leads. That counts as its own failure."""
+        """Kill the process, its script and its process group, and record `why`.
+
+        Unlike an exit after `signal`, this counts as a failure of the process.
+        """
         if self.process.returncode is None:
             self.why_killed = why
             for target in (tree.command_pid(self.process.pid), self.process.pid, -self.process.pid):
                 tree.send(target, signal.SIGKILL)
 
     def is_left(self) -> bool:
-        """Return True until it has been waited for, and its script has exited. A signaled shell does not wait."""
+        """Return True if the process has not been reaped, or if its script is still running.
+
+        A shell that gets a signal exits without waiting for its script.
+        """
         return self.process.returncode is None or any(map(tree.read, self._scripts))
 
     def end(self) -> End:

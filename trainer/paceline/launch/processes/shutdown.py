@@ -20,7 +20,7 @@ def adopt_orphans() -> None:
 
 
 def end_descendants() -> bool:
-    """Kill and reap all descendants of this process, which must be a subreaper. Return False if one is left.
+    """Kill and reap all descendants of this process, which must be a subreaper. Return False if any survives.
 
     A killed child's children become this process's, so neither a new session nor a double fork escapes.
     """
@@ -41,12 +41,12 @@ def end_descendants() -> bool:
 
 
 class Shutdown:
-    """The delivery of SIGTERM or SIGINT to every descendant, once. This process must be a subreaper.
+    """A shutdown in progress, which sends SIGTERM or SIGINT to each descendant at most once.
 
-    A launcher that has a handler, such as torchrun, passes the signal on itself. One without a handler, such as
-    torch.multiprocessing.spawn, would die and take its ranks along, and a pipe's reader would cut off their output.
-    So the topmost handlers get the signal first, and all other processes once those have exited. Shells get it at
-    once, so that they start no further command.
+    This process must be a subreaper. A launcher that has a signal handler, such as torchrun, forwards the signal
+    itself. One without a handler, such as torch.multiprocessing.spawn, would die and take its ranks along, and a pipe's
+    reader would cut off their output. So the topmost processes that have a handler get the signal first, and all others
+    once those have exited. Shells get it at once, so that they start no further command.
     """
 
     def __init__(self, number: int, command: int) -> None:
@@ -56,7 +56,7 @@ class Shutdown:
         self._has_begun = False
 
     def advance(self) -> bool:
-        """Signal the processes that are due. Return True while any is left."""
+        """Signal the processes whose turn has come. Return True while any descendant is still running."""
         processes = tree.descendants()
         covered = set[int]()  # The handlers and all below them.
         handlers = []

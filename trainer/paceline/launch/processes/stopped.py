@@ -23,7 +23,9 @@ class StoppedProcesses:
         self._warned = set[int]()
 
     def overdue(self, pids: Iterable[int], now: float) -> dict[int, int]:
-        """Map each PID that has been stopped for `seconds` to the stopped process: itself, or a child of its shell.
+        """Return the PIDs that have been stopped for `seconds`, each mapped to the PID of the stopped process.
+
+        That is the process itself or, for a shell, a process that it runs.
 
         Polls at most twice per POLL_SECONDS. After a gap in polling, the timers restart, because the caller may have
         been stopped together with the processes.
@@ -38,7 +40,7 @@ class StoppedProcesses:
         return {pid: stopped_pid for pid, stopped_pid in stopped.items() if now >= self._since[pid] + self.seconds}
 
     def check(self, children: Iterable[Child], kills: Callable[[Child], bool], warn: Callable[[str], None]) -> None:
-        """Kill each child that is overdue if `kills` allows that, and otherwise warn of it once."""
+        """Kill each child that has been stopped for too long if `kills(child)` is True, or else warn about it once."""
         running = {child.process.pid: child for child in children if child.process.returncode is None}
         for parent, pid in self.overdue(running, time.monotonic()).items():
             child = running[parent]

@@ -29,12 +29,15 @@ class LiveProcess:
         return self.name in SHELLS
 
     def handles(self, number: int) -> bool:
-        """Return True if it has its own handler for a signal. That of a shell waits for the running command."""
+        """Return True if the process has a handler for this signal.
+
+        A shell never counts, because it runs its handler only after the current command exits.
+        """
         return not self.is_shell and bool(self.caught >> (number - 1) & 1)
 
 
 def read(pid: int) -> LiveProcess | None:
-    """Return a process, or None if it has exited."""
+    """Read a process's state from /proc, or return None if it has exited."""
     with suppress(OSError, IndexError):
         before, _, after = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
         fields = after.split()  # See proc_pid_stat(5), in which these start at the third.

@@ -28,20 +28,20 @@ class Source(Protocol):
     """The files that are stored in the background."""
 
     def store_changes(self, most_bytes: float) -> bool:
-        """Run a pass, and return False if it should soon be repeated."""
+        """Upload up to `most_bytes` of changed files. Return False if the call should be repeated soon."""
 
     def has_new_save(self) -> bool:
-        """Return True if the script has done more than add to its logs."""
+        """Return True if the script has created or rewritten a file, as opposed to appending to its logs."""
 
     def report(self) -> None:
         """Report how far the storage is behind. This is called during passes too."""
 
 
 class BackgroundSync:
-    """The two threads of one attempt: one runs the passes, and one watches open files and the backlog.
+    """The two background threads of one attempt: one uploads changes, and one watches open files and the backlog.
 
-    A pass follows each save, each checkpoint and the interval. On SIGTERM, small changes go at once, and the others
-    leave the network to a checkpoint for half of the grace period.
+    An upload pass runs after the script saves a file, after each checkpoint, and at a fixed interval. On SIGTERM, small
+    changes are uploaded at once. The rest wait for half of the grace period, so that a checkpoint can use the network.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class BackgroundSync:
             self._source.store_changes(math.inf)
 
     def _pause(self, seconds: float) -> bool:
-        """Wait, and return False if the processes have ended or the pod is terminating."""
+        """Wait for `seconds` and return True. Return False early if the processes end or the pod is terminating."""
         until = time.monotonic() + seconds
         while not (self._has_ended.wait(POLL_SECONDS) or self._is_terminating()):
             if time.monotonic() >= until:

@@ -24,11 +24,11 @@ class Backlog:
         self.error = ""  # Of the last pass.
 
     def begin_pass(self, names: Collection[str]) -> None:
-        """Note which files are not stored."""
+        """Record the files that an upload pass has found changed, and since when each has been waiting."""
         self._since = _continued(self._since, names)
 
     def end_pass(self, pending: Collection[str], obstacles: Mapping[str, Obstacle], folders: Mapping[str, str]) -> None:
-        """Note what a pass has left, given the folder of each file."""
+        """Record the files that a pass could not upload, and why. `folders` maps each file to its folder."""
         self._since = _continued(self._since, [*obstacles, *pending])
         self._obstacles = obstacles
         changing = [folders[name] for name, obstacle in obstacles.items() if obstacle is Obstacle.CHANGING]
@@ -36,16 +36,19 @@ class Backlog:
         self.error = ""
 
     def has(self, name: str) -> bool:
-        """Return True if the last pass has left this file."""
+        """Return True if this file is already known to be waiting for its upload."""
         return name in self._since
 
     def may_wait_for(self, folder: str) -> bool:
-        """Return False for a folder that the script keeps writing to, which must not delay other uploads."""
+        """Return True if later uploads may still wait for a changing file in this folder.
+
+        The wait is limited, so that a folder that the script writes to constantly does not delay the others forever.
+        """
         now = time.monotonic()
         return now - self._waiting_since.get(folder, now) < SLOW_INTERVALS * self._interval
 
     def describe(self) -> str:
-        """Return which file stays unstored, why, and the cure, or ""."""
+        """Return a message that names a file whose upload is overdue, with the cause and the fix, or ""."""
         since = self._since
         obstacles = self._obstacles
         name = min(since, key=lambda name: (name not in obstacles, since[name]), default="")

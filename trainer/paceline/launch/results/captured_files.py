@@ -1,4 +1,4 @@
-"""Keep changed files open as an upload pass has found them, even if the script renames or deletes them."""
+"""Hold changed files open during an upload, so that they stay readable if the script renames or deletes them."""
 
 import hashlib
 import os
@@ -19,7 +19,7 @@ from paceline.launch.results.unfinished_files import LOG_SECONDS, TICK_NANOSECON
 
 
 class Obstacle(Enum):
-    """The reason why a file cannot be stored now, with its cure."""
+    """The reason why a file cannot be uploaded now. Each value is a message that says what to do."""
 
     CHANGING = "it is written again before it can be copied; save less often, or to a new name that you then rename"
     INCOMPLETE = "it looks half-written; finish or delete it"
@@ -28,7 +28,7 @@ class Obstacle(Enum):
 
 @dataclass
 class Captured:
-    """An open file or a link, and the status that it had."""
+    """An open file or a symbolic link, with its `os.stat` result from the time when it was opened."""
 
     status: os.stat_result
     file: BinaryIO | None = None
@@ -78,24 +78,27 @@ class Captured:
         return is_intact
 
     def pieces(self, size: int | None = None) -> Iterator[bytes]:
-        """Yield the file's contents, or their start."""
+        """Yield the file's contents in chunks, or only its first `size` bytes."""
         assert self.file is not None, "a link has no contents"
         end = self.status.st_size if size is None else size
         return (os.pread(self.file.fileno(), min(PIECE, end - start), start) for start in range(0, end, PIECE))
 
     def sha256(self, size: int | None = None) -> str:
-        """Return the checksum of the contents, or of their start."""
+        """Return the SHA-256 of the file's contents, or of its first `size` bytes."""
         digest = hashlib.sha256()
         for piece in self.pieces(size):
             digest.update(piece)
         return digest.hexdigest()
 
     def extends(self, stored: ResultFile) -> bool:
-        """Return True if the file starts with all of a stored version."""
+        """Return True if the file equals the stored version, or was only appended to since."""
         return stored.size <= self.status.st_size and self.sha256(stored.size) == stored.sha256
 
     def still_has(self, sha256: str) -> bool:
-        """Return True if contents that were read with this checksum are intact: the file has at most grown."""
+        """Return True if the contents that were read, whose checksum is `sha256`, are still valid.
+
+        They are if the file is unchanged or was only appended to.
+        """
         if self.file is None or not self._has_changed():
             return True
         if os.fstat(self.file.fileno()).st_size <= self.status.st_size:

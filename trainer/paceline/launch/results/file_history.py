@@ -23,7 +23,7 @@ class Pass:
 
 
 class FileHistory:
-    """The entries of one pod's index in one attempt."""
+    """The entries of one pod's index during one attempt, with the recent changes that a restart may roll back."""
 
     def __init__(self, attempt: int = 0) -> None:
         self._attempt = attempt
@@ -38,7 +38,11 @@ class FileHistory:
             self.passes[1:3] = [Pass(newer.awaits, _merged([*older.changes, *newer.changes]))]
 
     def confirm(self, finished: float, next_round: int) -> bool:
-        """Forget the earlier passes that the others have caught up with. Return True if there were any."""
+        """Drop the rollback data of passes that all other pods have caught up with.
+
+        Return True if any was dropped. `finished` is the latest round that all other pods have finished. A pass waits
+        twice, the second time for `next_round`.
+        """
         count = len(self.passes)
         while len(self.passes) > 1 and self.passes[0].has_waited and self.passes[0].awaits <= finished:
             del self.passes[0]
@@ -87,7 +91,7 @@ class FileHistory:
                     del self.files[name]
 
     def relocate(self, paths: Mapping[str, str]) -> None:
-        """Note that the contents at these paths are now at others."""
+        """Update the entries after stored contents were moved. `paths` maps each old path to the new one."""
 
         def moved(file: ResultFile) -> ResultFile:
             return replace(file, stored_as=paths[file.own_path]) if file.own_path in paths and not file.uid else file
@@ -107,7 +111,7 @@ class FileHistory:
 
 
 def _merged(changes: Iterable[Change]) -> list[Change]:
-    """Return the changes as one pass would have stored them: each name once, and the deletions last."""
+    """Merge changes into those of a single pass, with each name once and the deletions last."""
     merged: dict[str, Change] = {}
     for change in changes:
         first = merged.pop(change.name, change)

@@ -27,7 +27,10 @@ LEFT_OUT = "credentials and files with unprintable names are not among the resul
 
 
 class ChangedFile(NamedTuple):
-    """The part of a file's status that a pass needs. Whole statuses take too much memory for 100,000 files."""
+    """The fields of a file's `os.stat` result that an upload needs.
+
+    Whole results take too much memory for 100,000 files.
+    """
 
     size: int
     ctime_ns: int
@@ -35,12 +38,14 @@ class ChangedFile(NamedTuple):
 
     @classmethod
     def of(cls, status: os.stat_result) -> "ChangedFile":
-        """Return that part of a status."""
+        """Extract the fields from an `os.stat` result."""
         return cls(status.st_size, status.st_ctime_ns, version(status))
 
 
 class FileSync:
-    """A pod's record of its files, across its attempts. Create it before the script starts.
+    """The record of which files in a pod's working directory are already stored.
+
+    It lasts across the pod's attempts. Create it before the script starts.
 
     One thread at a time calls the methods, which raise OSError or a PacelineError.
     """
@@ -55,7 +60,10 @@ class FileSync:
         self.restored: Collection[str] = ()
 
     def restore(self, archive: PodArchive, merged: Mapping[str, Listed]) -> None:
-        """Make the directory hold the code and these files, instead of those of the last attempt."""
+        """Download the files in `merged` into the working directory, and remove the last attempt's other stored files.
+
+        The submitted code stays, unless `merged` replaces or deletes it.
+        """
         present = self._directory.versions()
         for name in present:
             # A file that the storage has never had, such as a sidecar's newest, must stay.
@@ -87,7 +95,7 @@ class FileSync:
         self.restored = frozenset(self.copies)
 
     def record(self, archive: PodArchive, found: int, file: ResultFile, is_append: bool) -> None:
-        """List an uploaded file, which had the version `found`."""
+        """Add an uploaded file to the archive's history. `found` is the `version` of the local file that was read."""
         history = archive.history
         self._seen[file.name] = found
         if file is self.copies.get(file.name) or not file.target.isprintable():
@@ -101,7 +109,11 @@ class FileSync:
             del history.files[aside.name]
 
     def record_deletions(self, archive: PodArchive, names: Collection[str]) -> None:
-        """List these files as deleted, and also the folders that went with them, for the other pods' files."""
+        """Record these files as deleted in the archive's history.
+
+        Folders that were deleted with them are recorded too, so that a restart does not restore other pods' files in
+        those folders.
+        """
         history = archive.history
         deleted = partial(ResultFile, "deleted", size=0, sha256="", attempt=archive.index.attempt)
         own = [name for name in names if name in history.files and history.files[name].attempt == archive.index.attempt]
@@ -115,7 +127,7 @@ class FileSync:
                     history.change(folder[:-1], deleted(folder[:-1], is_folder=True))
 
     def changes(self) -> tuple[dict[str, ChangedFile], set[str]]:
-        """Return the files and links that are not stored as they are, and the names that are gone."""
+        """Return the files and links that are new or changed since their last upload, and the deleted names."""
         changed = {}
         gone = set(self._seen)
         left_out = []
@@ -132,7 +144,10 @@ class FileSync:
         return changed, gone
 
     def _check_room(self, sizes: Mapping[str, int], present: Collection[str]) -> None:
-        """Fail before the node would evict the pod for filling its disk, which would repeat on every node."""
+        """Raise ResultsNotSaved if the files to restore do not fit on the disk.
+
+        Otherwise the node would evict the pod for filling its disk, and so would every other node.
+        """
         needed = sum(size for name, size in sizes.items() if name not in present)
         if needed and needed > (free := shutil.disk_usage(self.root).free):
             problem = f"restoring the files of all pods needs {size_text(needed)}, but the disk has {size_text(free)}"
@@ -176,7 +191,10 @@ def write(pieces: Iterator[bytes], file: ResultFile, root: Path, progress: Progr
 
 
 def date_folders(root: Path, files: Mapping[str, ResultFile]) -> None:
-    """Give each folder the time of its newest file, because Trainer deletes its oldest checkpoints by that."""
+    """Set each folder's modification time to that of its newest file.
+
+    Hugging Face's Trainer uses these times to choose which checkpoints to delete.
+    """
     times: dict[str, int] = {}
     for name, file in files.items():
         folder = posixpath.dirname(name)
@@ -188,7 +206,10 @@ def date_folders(root: Path, files: Mapping[str, ResultFile]) -> None:
 
 
 def for_each(transfer: Callable[[str], None], names: list[str], sizes: Mapping[str, int]) -> None:
-    """Transfer small files in parallel, and large ones in turn, because each of those buffers several parts."""
+    """Call `transfer` for each name: in parallel for small files, and then one at a time for large files.
+
+    Each large transfer buffers several parts in memory.
+    """
     small = [name for name in names if sizes[name] <= PIECE]
     with ThreadPoolExecutor(THREADS) as threads:
         for start in range(0, len(small), BATCH_FILES):

@@ -22,7 +22,9 @@ Source = tuple[Kind, str]  # A result's kind and name.
 
 
 class HeldFiles:
-    """The offer of one pod, in `location`: an index, and links to the folders that have each kind of result.
+    """The results that one pod keeps in `location` for the client to fetch.
+
+    They consist of an index, and of symbolic links to the folders that hold each kind of result.
 
     The client touches the index to extend the wait, and removes it once it has the files.
     """
@@ -34,7 +36,10 @@ class HeldFiles:
         self._offered_at = 0.0
 
     def fitting(self, sources: Iterable[Source]) -> tuple[list[Source], bool]:
-        """Return what fits the limit, weights first and then the newest files, and whether that is all."""
+        """Select the results that fit the size limit, weights first and then the newest files.
+
+        Return them, and True if nothing was left out.
+        """
         room = results_policy.HELD_BYTES
         statuses = {(kind, name): (self._folders[kind] / name).lstat() for kind, name in sources}
         kept = []
@@ -50,7 +55,7 @@ class HeldFiles:
         return kept, not too_large
 
     def offer(self, index: Index, sources: Iterable[Source]) -> None:
-        """List these files in the index, and tell the client. Raises OSError."""
+        """Publish an index of these files, and print the log line that the client waits for. Raises OSError."""
         paths = ((kind, name, self._folders[kind] / name) for kind, name in sources)
         files = tuple(
             ResultFile(kind, name, path.stat().st_size, sha256(path), index.attempt)
@@ -69,7 +74,10 @@ class HeldFiles:
         say(f"\n{WAITING}")  # The script's last line may be unfinished.
 
     def wait(self, seconds: float, is_interrupted: Callable[[], bool]) -> bool:
-        """Wait this long for a client to come, and then for its download. Return True if it has the files."""
+        """Wait up to `seconds` for a client to start downloading, and then for it to finish.
+
+        Return True if the client has fetched the files.
+        """
         with suppress(FileNotFoundError):
             while not is_interrupted():
                 touched_at = self._index.stat().st_mtime
@@ -80,5 +88,5 @@ class HeldFiles:
         return not self._index.exists()
 
     def withdraw(self) -> None:
-        """End the offer."""
+        """Remove the index, so that no client tries to fetch the files."""
         self._index.unlink(missing_ok=True)

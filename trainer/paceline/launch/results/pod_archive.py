@@ -24,7 +24,7 @@ BATCH_FILES = 256
 
 
 class PodArchive:
-    """The stored results of one pod in one attempt. After `open` and `begin`, change its history and `commit`.
+    """The stored results of one pod in one attempt. Call `open` and `begin`, then update `history` and call `commit`.
 
     Nothing that the stored index lists is changed or removed before the next commit, so a pod may die at any time.
     Methods raise OSError or a PacelineError.
@@ -44,7 +44,10 @@ class PodArchive:
         self.staged: dict[str, tuple[int, ResultFile]] = {}  # Uploads that are not listed yet, with their versions.
 
     def open(self, resumes: bool) -> tuple[str, dict[str, Listed]]:
-        """Take over from the predecessor. Return the UID of the run's first training, and the files to start with."""
+        """Take over the stored results from the pod that this one replaces, if any.
+
+        Return the UID of the oldest training that this one resumes (or its own UID), and the files to restore, by name.
+        """
         launch = self._launch
         self.fence.poll()  # This claims it, which also tests the write access.
         self.fence.await_contest()
@@ -71,16 +74,22 @@ class PodArchive:
         return dict(result_files.indexes(self._store, self._uid, self._committed))
 
     def begin(self) -> None:
-        """Record that the script starts, and remove what a predecessor had uploaded but not listed."""
+        """Write an index in the state RUNNING, and delete uploads that an earlier pod never added to its index."""
         self._paths = set(self._store.walk(self._folder))
         self.commit(State.RUNNING)
 
     def pieces(self, pod: str, file: ResultFile) -> Iterator[bytes]:
-        """Yield a file of any pod. Raises FileNotFoundError if it is missing or has another size."""
+        """Yield the contents of any pod's stored file in chunks.
+
+        Raises FileNotFoundError if it is missing or has the wrong size.
+        """
         return self._store.pieces(file.path(self._uid, pod), file.size)
 
     def put(self, usual: str, pieces: Pieces, size: int) -> str:
-        """Store contents at their usual path and return "", or else return the path that they got. Thread-safe."""
+        """Upload contents to the path `usual` and return "".
+
+        If that path is taken, upload them to a new path under versions/ and return that path. Thread-safe.
+        """
         if usual not in self._paths:
             try:
                 self._put(usual, pieces, size)
@@ -96,11 +105,17 @@ class PodArchive:
         self.fence.poll()
 
     def next_round(self) -> int:
-        """Return the round of a pass that begins now. A pass with a higher one begins later, on any pod's clock."""
+        """Return the round number for an upload pass that starts now: one more than any pod has finished.
+
+        Rounds order the passes of different pods without comparing their clocks.
+        """
         return 1 + max((number for number, _ in self._rounds()), default=0)
 
     def finish_round(self, number: int) -> float:
-        """Record that this pod has uploaded all changes of a round. Return the others' last finished round."""
+        """Record that this pod has finished the upload round `number`.
+
+        Return the latest round that all other workers have finished, or infinity if there are no others.
+        """
         if self.index.workers == 1:
             return math.inf
         pod = self._launch.name
@@ -112,7 +127,10 @@ class PodArchive:
         return min(finished.get(other, 0) for other in self.index.pods[: self.index.workers] if other != pod)
 
     def commit(self, state: State, unfinished: Collection[str] | None = None) -> None:
-        """Write the index, with the folders that await an upload, and then remove the files that it does not list."""
+        """Write the index, and then delete the stored files that are no longer needed.
+
+        `unfinished` names the folders that are not completely uploaded yet. None keeps the previous list.
+        """
         self.check_current()
         history = self.history
         history.prune(has_succeeded=False)
@@ -137,12 +155,16 @@ class PodArchive:
         self._paths -= unlisted
 
     def mark_latest(self) -> None:
-        """Make these the results that a download by URL finds, and that a later training resumes."""
+        """Mark this training as the latest, which a download by URL finds and a later training resumes."""
         self.check_current()
         self._store.write(result_files.LATEST, self._uid.encode())
 
     def settle(self) -> None:
-        """After a success, drop the earlier versions, and give all files their usual paths for other programs."""
+        """Tidy the results after the script has succeeded.
+
+        Delete temporary old versions, and copy each file to its usual path, such as files/NAME, where other programs
+        can find it without the index.
+        """
         history = self.history
         history.prune(has_succeeded=True)
         own = restorable_files.key(self._launch.name, self.index)
@@ -163,7 +185,7 @@ class PodArchive:
         self.commit(State.SUCCEEDED)
 
     def _moved(self, file: ResultFile, path: str = "") -> ResultFile:
-        """Copy a stored file to this path, or to its usual one."""
+        """Copy a stored file to `path`, or by default to its usual path, and return the updated entry."""
         target = path or f"{file.kind}/{file.name}"
         source = file.path(self._uid, self._launch.name)
         if target not in self._paths and self._store.copy(source, f"{self._folder}/{target}"):
@@ -184,7 +206,10 @@ class PodArchive:
         return sorted((int(number), pod) for pod, _, number in parts if number.isdecimal())
 
     def _continue(self, index: Index) -> None:
-        """Adopt the predecessor's index. Weights and recent changes belong to one attempt."""
+        """Start from the index of the pod that this one replaces, rolling back an incompletely uploaded save.
+
+        The weights and the recent changes are adopted only if that pod belonged to the same attempt.
+        """
         cut = self.index.cuts.get(restorable_files.key(self._launch.name, index))
         history = self.history
         history.files = restorable_files.files_at(index, cut)
@@ -204,7 +229,10 @@ class PodArchive:
         self.index = replace(self.index, has_gap=index.has_gap or was_lost)
 
     def _give_way(self, merged: Mapping[str, Listed]) -> None:
-        """Move this pod's files to the old versions if the script starts with another pod's files of the same names."""
+        """Drop this pod's entries for files that the restart does not restore from this pod.
+
+        If the contents differ from the restored ones, they are kept under another name.
+        """
         pod = self._launch.name
         files = self.history.files
         rivals = []

@@ -1,4 +1,4 @@
-"""The lines about its results that an entrypoint writes to its pod's log."""
+"""Print progress and warnings about a pod's results to the pod's log."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,10 @@ PROGRESS_SECONDS = 15.0
 
 
 class Progress:
-    """The progress of a transfer of files with these sizes. Unless it `is_announced`, only a slow one is shown."""
+    """A progress log for the transfer of files with these sizes.
+
+    With `is_announced`, the start is logged too. Otherwise only a slow transfer prints anything.
+    """
 
     def __init__(self, action: str, sizes: Mapping[str, int], is_announced: bool = True) -> None:
         self._action = action

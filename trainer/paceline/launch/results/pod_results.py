@@ -36,10 +36,10 @@ REFUSED = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR)  # A restart w
 
 
 class PodResults:
-    """The results of a pod without storage, which waits for the client to fetch them.
+    """The results of a pod that has no storage location. The pod keeps them until a client fetches them.
 
-    Create it before the script starts, because it notes which files exist. `directory` is None if the pod has only
-    weights. The main thread calls `begin` before each attempt, and `hold` after the last.
+    Create the object before the script starts, because it records which files already exist. `directory` is None if
+    only the pod's weights are kept. The main thread calls `begin` before each attempt, and `hold` after the last.
     """
 
     def __init__(self, launch: ProcessSettings, directory: WorkingDirectory | None) -> None:
@@ -54,7 +54,7 @@ class PodResults:
         self._held = HeldFiles(self._scratch / Path(results_policy.HELD).name, launch.name, folders)
 
     def begin(self, launch: ProcessSettings) -> dict[str, str]:
-        """Prepare for an attempt, and return the variables that its processes add."""
+        """Prepare for an attempt, and return extra environment variables for the attempt's processes."""
         self._launch = launch
         self._old_weights = self._weight_versions()
         for note in (results_policy.CHECKPOINT_NOTE, results_policy.TOO_LARGE_NOTE):
@@ -159,11 +159,15 @@ class StoredResults(PodResults):
 
     @property
     def fence(self) -> Fence:
-        """Return the fence of the results, which `begin` has claimed."""
+        """Return the fence that detects when a newer pod takes over these results. `begin` claims it."""
         return self._archive.fence
 
     def store_changes(self, most_bytes: float) -> bool:
-        """Store what the running script has changed. Return False if a file has to wait for its writer."""
+        """Upload the files that the running script has changed, up to `most_bytes`.
+
+        Return False if some files could not be uploaded yet. An error is recorded in the backlog instead of being
+        raised.
+        """
         try:
             is_complete = self._pass(State.RUNNING).run(most_bytes)
             self._mark_latest()
@@ -176,7 +180,7 @@ class StoredResults(PodResults):
         return is_complete
 
     def has_new_save(self) -> bool:
-        """Return True if there is a new file, or one that has changed without growing."""
+        """Return True if the script has created or rewritten a file. A file that has only grown counts as a log."""
         assert self._sync is not None, "only a working directory is stored in the background"
         copies = self._sync.copies
         with suppress(OSError):  # The next pass reports it.
@@ -185,7 +189,7 @@ class StoredResults(PodResults):
         return False
 
     def report(self) -> None:
-        """Tell the operator and the log if the storage is behind, or if the script has started without some files."""
+        """Report to the operator and the log if uploads are behind, or if files were withheld from the script."""
         behind = self._backlog.describe()
         text = behind or refused_files.describe(self._archive.index)
         self._on_change(Outcome.BEHIND if behind else Outcome.WITHHELD if text else "", text)
@@ -194,7 +198,10 @@ class StoredResults(PodResults):
         self._reported = text
 
     def save(self, state: State, was_killed: bool = False, message: str = "") -> Outcome:
-        """Store the rest, once all processes have ended with this termination message. Raises ResultsNotSaved."""
+        """Upload the remaining results after all of the pod's processes have exited.
+
+        `message` is their termination message. Raises ResultsNotSaved.
+        """
         if self._background is not None:
             self._open_files.end(was_killed)
             self._background.close()
@@ -211,7 +218,10 @@ class StoredResults(PodResults):
         return Outcome.POSSIBLY_INCOMPLETE if self._archive.index.has_gap else Outcome.SAVED
 
     def _store_with_retries(self, state: State) -> None:
-        """Retry the upload for a while, during which the client can fetch the files from the pod."""
+        """Upload the remaining results, retrying until the timeout.
+
+        During the retries, a client can fetch the files directly from the pod.
+        """
         seconds = self._launch.timeouts.results_retry
         deadline = None
         while True:
@@ -286,7 +296,10 @@ class StoredResults(PodResults):
         return bool(self._shared) and any(shared_folders.sizes(self._results_folder))
 
     def _advise(self) -> None:
-        """Recommend a shared folder once, if copying does not suit the script. This reads every pod's index."""
+        """Recommend `--shared-dir` once, if the files are too large to copy to every pod after a restart.
+
+        This reads every pod's index.
+        """
         spec = self._launch.spec
         if self._sync is None or time.monotonic() < self._advice_due:
             return
@@ -305,14 +318,14 @@ class StoredResults(PodResults):
 
 
 def policy_of(environment: Mapping[str, str]) -> Results:
-    """Return the part of `spec.results` that pods get."""
+    """Parse the part of `spec.results` that the operator passes to pods in an environment variable."""
     return Results.model_validate_json(environment.get(results_policy.POLICY, "{}"), extra="ignore")
 
 
 def of_pod(
     launch: ProcessSettings, policy: Results, is_terminating: Callable[[], bool], on_change: Callable[[str, str], None]
 ) -> PodResults | None:
-    """Return the results of the pod with this launch, or None if it has none to keep. Raises UsageError."""
+    """Create the object that keeps this pod's results, or return None if it has none to keep. Raises UsageError."""
     if launch.results is None or launch.role is Role.COORDINATOR:
         return None
     directory = None

@@ -16,9 +16,10 @@ WORD = re.compile(r"""[^\s'"(),:;\\]+""")
 
 
 def after_failure(index: Index, message: str, restored: Collection[str], root: str) -> Index:
-    """Return the index with the restored path that this termination message names, which restarts then leave out.
+    """Return the index with a restored path marked as refused, if the termination message says that it exists.
 
-    They leave out all files once two attempts in a row have failed like this, or without naming a path.
+    Later restarts do not restore that path. They restore no files at all once two attempts in a row have failed like
+    this.
     """
     # The message is the end of a log, or JSON with a traceback.
     lines = [line for line in message.replace(r"\n", "\n").splitlines() if IN_THE_WAY.search(line)]
@@ -41,7 +42,7 @@ def after_failure(index: Index, message: str, restored: Collection[str], root: s
 
 
 def describe(index: Index) -> str:
-    """Return what a pod starts without, or ""."""
+    """Return a message that names the files that are withheld from the script, or "" if there are none."""
     files = "its earlier files" if index.starts_clean else ", ".join(map(repr, index.refused))
     fix = f"`paceline download` has them in {EARLIER}N; let the script accept them, as with exist_ok=True"
     return files and f"starts without {files}, because the script fails if those files exist. {fix}"

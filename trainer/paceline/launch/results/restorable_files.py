@@ -35,9 +35,10 @@ def series(folder: str) -> tuple[str, int]:
 
 
 def cuts(indexes: Mapping[str, Index], training_id: str = NEXT) -> dict[str, int]:
-    """Return how many recent changes to keep of each index that this attempt rolls back, by the index's `key`.
+    """Decide how far each pod's index is rolled back for the attempt `training_id`.
 
-    Pods start at different times, and replace their indexes when they do. So all follow the first pod's decision.
+    Return a *cut* for each index that is rolled back, by its `key`: the number of its recent changes to keep. Pods
+    start at different times, and replace their indexes when they do. So all follow the first pod's decision.
     """
     keys = {key(pod, index) for pod, index in indexes.items()}
     decided = {name: cut for index in indexes.values() for name, cut in index.cuts.items() if name in keys}
@@ -59,7 +60,7 @@ def cuts(indexes: Mapping[str, Index], training_id: str = NEXT) -> dict[str, int
 
 
 def key(pod: str, index: Index) -> str:
-    """Return the name of an index in `cuts`."""
+    """Return the key that identifies a pod's index in the result of `cuts`."""
     return f"{pod}/{index.attempt}"
 
 
@@ -75,7 +76,7 @@ def files_at(index: Index, cut: int | None) -> dict[str, ResultFile]:
 
 
 def restored(indexes: Mapping[str, Index], start: Index, own_pod: str) -> dict[str, Listed]:
-    """Return the files for a pod whose new index is `start`.
+    """Return the files to restore in the pod `own_pod`, by name. `start` is that pod's new index.
 
     All pods of an attempt get the same files: those of the latest attempt that wrote each name, and then those of the
     lowest ordinal. A replacement within an attempt also gets what its predecessor wrote since.
@@ -104,7 +105,7 @@ def _changes(index: Index) -> list[Change]:
 
 
 def _cut(index: Index, unfinished: set[str]) -> int | None:
-    """Return the position of a pod's first change that belongs to a half-stored save, or None."""
+    """Return the position of the index's first recent change in an incompletely uploaded folder, or None."""
     positions = []
     rewritten: dict[str, int] = {}  # Such a folder was whole before the last pass that changed it.
     start = 0
@@ -124,7 +125,9 @@ def _counts(index: Index, cut: int | None) -> Counter[str]:
 
 
 def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
-    """Return the least number of files that each pod has in a complete folder, for each series that pods share.
+    """Return the minimum number of files that each pod contributes to a complete checkpoint folder.
+
+    The result is by series, such as checkpoint-*, and then by pod. It covers only series that several pods write.
 
     A lost pod may not have announced its last save. So that save is complete only if it has as many files as the one
     before.
@@ -144,6 +147,6 @@ def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
 
 
 def _partial(name: str, expected: Mapping[str, int], held: Mapping[str, Counter[str]]) -> list[str]:
-    """Return the last folder of a series if it lacks some pod's part."""
+    """Return the newest folder of the series `name` in a list if some pod's files are missing from it, or else []."""
     last = sorted({folder for pod in expected for folder in held[pod] if series(folder)[0] == name}, key=series)[-1:]
     return [folder for folder in last if any(held[pod][folder] < count for pod, count in expected.items())]

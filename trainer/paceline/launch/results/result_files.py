@@ -1,12 +1,14 @@
-"""The stored form of a training's results, in a folder or an object store.
+"""The layout and record types of a training's stored results, in a folder or an object store.
 
-Under `results.to`, NAME/results/UID holds the results of one training, and NAME/results/latest the newest UID. Each pod
-writes its script's files to POD/files and its weights to POD/weights, and then the index POD.json, which lists them.
+Under `results.to`, NAME/results/UID holds the results of one training, and the file NAME/results/latest holds the
+newest UID. Each pod uploads its script's files to POD/files and its weights to POD/weights, and then writes the *index*
+POD.json, which lists them.
 
-A listed file is never overwritten: its next version goes to POD/versions. A training that resumes another lists that
-one's files where they are. Once its script has succeeded, a pod gives all of its files their usual paths.
+A listed file is never overwritten: its next version goes to POD/versions. A training that resumes another lists the
+earlier training's files without copying them. Once its script has succeeded, a pod copies the current version of each
+file to the *usual path*, POD/files/NAME or POD/weights/NAME.
 
-The names in UID/rounds tell each pod how far the others are. `shared_folders.py` describes NAME/results/shared.
+Marker files in UID/rounds show how far each pod's uploads have come. `shared_folders.py` describes NAME/results/shared.
 """
 
 import io
@@ -60,7 +62,10 @@ class State(StrEnum):
 
 
 class ResultFile(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One file, link or deletion. Its name is relative to the working directory, or to the folder of the weights."""
+    """One entry of an index: a stored file, a symbolic link or a deletion.
+
+    `name` is relative to the working directory, or to the folder of the weights.
+    """
 
     kind: Kind
     name: str
@@ -86,7 +91,7 @@ class ResultFile(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def has_contents(self) -> bool:
-        """Return False for a link or a deletion."""
+        """Return True for a regular file, and False for a link or a deletion."""
         return self.kind in ("files", "weights")
 
     @property
@@ -112,7 +117,10 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Index(Struct, frozen=True, kw_only=True):
-    """The list of what one pod and its predecessors wrote. Once it exists, all of its files do."""
+    """The list of the files that one pod and the pods that it replaced have stored.
+
+    The index is written after the files, so every listed file exists.
+    """
 
     format: Literal[1, 2] = 1  # Earlier releases read format 1: the script succeeded, and files have their usual paths.
     workers: Annotated[int, Meta(ge=1, le=MAX_WORKERS)]  # Pods.
@@ -133,23 +141,23 @@ class Index(Struct, frozen=True, kw_only=True):
     cuts: dict[str, int] = {}  # What this attempt has taken back; see `restorable_files`.
 
     def refuses(self, name: str) -> bool:
-        """Return True if the script must start without this file."""
+        """Return True if this file must not be restored, because the script refuses to start when it exists."""
         return self.starts_clean or any(f"{name}/".startswith(f"{path}/") for path in self.refused)
 
     @property
     def written(self) -> list[ResultFile]:
-        """Return what the script did to its working directory."""
+        """Return the entries of the working directory: files, links and deletions, but not the final weights."""
         return [file for file in (*self.files, *self.others) if file.kind != "weights"]
 
     @property
     def pods(self) -> list[str]:
-        """Return the pods that save results."""
+        """Return the names of all of the training's pods that save results, workers first."""
         counts = ((Role.WORKER, self.workers), (Role.SERVER, self.servers))
         return [f"{role}-{ordinal}" for role, count in counts for ordinal in range(count)]
 
 
 class Run(Struct, frozen=True):
-    """The trainings that one training continues, newest first."""
+    """The contents of run.json: the UIDs of the earlier trainings that a training resumes, newest first."""
 
     earlier: tuple[Uid, ...] = ()
 
@@ -167,7 +175,7 @@ def encode(value: object) -> bytes:
 
 
 def index_pieces(index: Index) -> Iterator[bytes]:
-    """Yield an index as JSON, without holding all of its text."""
+    """Yield an index's JSON in chunks, so that the whole text is never in memory."""
     before, opening, after = encode(replace(index, files=())).partition(b'"files":[')
     yield before + opening
     for start in range(0, len(index.files), PIECE_FILES):
@@ -176,7 +184,7 @@ def index_pieces(index: Index) -> Iterator[bytes]:
 
 
 def decode(data: bytes, kind: type[T], where: str) -> T:
-    """Parse a record. Raises SpecError."""
+    """Parse JSON as a record of type `kind`. Raises SpecError, whose message starts with `where`."""
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
@@ -194,7 +202,7 @@ def pod_order(pod: str) -> tuple[int, str]:
 
 
 def begin_run(store: Store, uid: str, resumes: bool) -> Run:
-    """Return which trainings this one continues. The first of its pods records that."""
+    """Return the earlier trainings that this training resumes. The first pod to call this stores the list."""
     previous = resumable(store)  # Read first: it names this training only after the record exists.
     run = read(store, f"{uid}/{RUN}", Run)
     if run is None:
@@ -212,7 +220,7 @@ def resumable(store: Store) -> str:
 
 
 def first_of_run(store: Store, uid: str) -> str:
-    """Return the first of the trainings that this one continues, or itself."""
+    """Return the UID of the oldest training that this one resumes, or `uid` if it resumes none."""
     return (uid, *_run(store, uid).earlier)[-1]
 
 
@@ -262,7 +270,10 @@ def _start_of(folder: Path, path: str, size: int) -> Iterator[bytes]:
 
 
 def _inherited(index: Index, uid: str) -> Index:
-    """Return an earlier training's index as the one that resumes it sees it."""
+    """Convert the index of the earlier training `uid` for use by a training that resumes it.
+
+    The entries point to the earlier training's folder. Weights and temporary versions are dropped.
+    """
 
     def located(file: ResultFile) -> ResultFile:
         return replace(file, uid=file.uid or uid) if file.has_contents else file
@@ -290,6 +301,6 @@ def _run(store: Store, uid: str) -> Run:
 
 
 def read(store: Store, path: str, kind: type[T]) -> T | None:
-    """Return a record, or None if it is missing. Raises SpecError."""
+    """Read a JSON record of type `kind` from the store, or return None if it is missing. Raises SpecError."""
     data = store.read(path)
     return None if data is None else decode(data, kind, f"{store.url}/{path}")

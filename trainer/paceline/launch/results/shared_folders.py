@@ -28,20 +28,27 @@ RESTORE_RATE = 350e6  # Bytes per second: four connections to S3.
 
 
 class Record(Struct, frozen=True):
-    """The shared folders' paths in the working directory, and their run's first training once a pod has started."""
+    """The contents of record.json: the shared folders, and the run that owns them.
+
+    `folders` are relative to the working directory. `run` is the UID of the run's first training, or None until it is
+    known.
+    """
 
     folders: tuple[str, ...] = ()
     run: Uid | None = None
 
 
 def find(results: str, run: str) -> tuple[str, Record]:
-    """Return the path of a run's `shared` in the folder `results`, and its record, which is empty if it has none."""
+    """Return the path of a run's `shared` folder, relative to `results`, and its record, which may be empty."""
     in_use = _record(results, SHARED)
     return (SHARED, in_use) if in_use.run == run else (f"{run}/{SHARED}", _record(results, f"{run}/{SHARED}"))
 
 
 def prepare(results: str, resumed: str, folders: Sequence[str]) -> None:
-    """Provide these folders to the next training: empty, or with the files of the training with the UID `resumed`."""
+    """Create the shared folders for the next training.
+
+    They are empty, or hold the files of the training with the UID `resumed`.
+    """
     store = storage.of(results)
     run = result_files.first_of_run(store, resumed) if resumed else None
     shared = Path(results, SHARED)
@@ -85,7 +92,7 @@ def sizes(results: str, path: str = SHARED) -> Iterator[tuple[str, int]]:
 
 
 def listed(results: str, run: str, attempt: int) -> Iterator[ResultFile]:
-    """Yield a run's shared files as an index would list them. This reads them all."""
+    """Yield an index entry for each of a run's shared files. This reads every file to compute its checksum."""
     path, _ = find(results, run)
     for name, _ in sizes(results, path):
         with suppress(FileNotFoundError):
@@ -98,7 +105,10 @@ def listed(results: str, run: str, attempt: int) -> Iterator[ResultFile]:
 
 
 def advice(indexes: Mapping[str, Index], room: float, start_seconds: float) -> str:
-    """Return why a training with these stored files needs a shared folder, or "". A pod's disk has this `room`."""
+    """Return a recommendation to use `--shared-dir` if the stored files are too large to restore, or else "".
+
+    `room` is the disk space of a pod in bytes, and `start_seconds` is the start timeout.
+    """
     files = _restored(indexes).values()
     total = sum(file.size for _, file in files)
     if total > (most := min(room, RESTORE_RATE * start_seconds)):
@@ -117,7 +127,7 @@ def _restored(indexes: Mapping[str, Index], cuts: Mapping[str, int] | None = Non
 
 
 def _take_over_copies(store: storage.Store, uid: str, folders: tuple[str, ...]) -> None:
-    """Fill newly shared folders with what a training has stored of them."""
+    """Copy the files that the training `uid` stored under these folders into the new shared folders."""
     indexes = dict(result_files.indexes(store, uid))
     merged = _restored(indexes, restorable_files.cuts(indexes))
     files = {name: file for name, (_, file) in merged.items() if name.startswith(folders) and file.kind != "deleted"}

@@ -31,7 +31,10 @@ class StoredTraining(Struct, frozen=True):
 
 
 def listed(training: str, wanted: str = "") -> list[StoredTraining]:
-    """Return the stored trainings, oldest first: all, the one whose UID starts like `wanted`, or the LATEST."""
+    """Return the stored trainings, oldest first.
+
+    `wanted` is "" for all of them, the start of a UID, or LATEST for the newest.
+    """
     store = _store(training)
     uids = [result_files.latest(store)] if wanted == LATEST else [_uid(store, wanted)] if wanted else store.names("")
     found = (_summary(store, uid) for uid in uids if UID.fullmatch(uid))
@@ -59,7 +62,10 @@ def close(training: str) -> None:
 
 
 def prepare(training: str, resumed: str, shared: Sequence[str]) -> None:
-    """Prepare for a training with these shared folders. It resumes the one with this UID, the LATEST, or none."""
+    """Prepare the storage for a new training with the shared folders `shared`.
+
+    `resumed` is the UID of the training to resume, LATEST for the newest, or "" for none.
+    """
     store = _store(training)
     if resumed == LATEST:
         resumed = result_files.resumable(store)

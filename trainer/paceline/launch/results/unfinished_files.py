@@ -20,7 +20,7 @@ HEADER_BYTES = 16 << 20  # The largest safetensors header or list of tensors tha
 
 
 def is_whole(file: BinaryIO, name: str, size: int) -> bool | None:
-    """Return whether a zip or safetensors file has its end, or None for another format."""
+    """Return whether a zip or safetensors file is completely written, or None for any other format."""
     file.seek(0)
     start = file.read(9)
     if start.startswith(ZIP):
@@ -38,7 +38,7 @@ def is_whole(file: BinaryIO, name: str, size: int) -> bool | None:
 
 
 def _has_all_tensors(file: BinaryIO) -> bool:
-    """Return False for an archive that torch.save has closed after an exception. This unpickles nothing."""
+    """Return False if a torch.save archive lacks tensors, as after an exception. This unpickles nothing."""
     try:
         with zipfile.ZipFile(file) as archive:
             records = {each.filename.partition("/")[2]: each for each in archive.infolist()}
@@ -69,7 +69,7 @@ class OpenFiles:
         self._has_ended = False
 
     def poll(self) -> None:
-        """Read the processes' descriptors."""
+        """Scan /proc to update which files are open for writing."""
         with self._lock:
             if self._has_ended:
                 return
@@ -83,7 +83,10 @@ class OpenFiles:
             self._opened = {key: self._opened.get(key, now) for key in found}
 
     def end(self, were_killed: bool) -> None:
-        """Note that the processes have ended. If they were killed, what they last had open counts as open."""
+        """Record that the script's processes have exited.
+
+        If they were killed, the files that they last had open still count as open, because those may be half-written.
+        """
         self.poll()
         with self._lock:
             self._has_ended = True

@@ -10,10 +10,10 @@ from paceline.launch.results.file_history import FileHistory
 
 
 def saves(times: Mapping[str, int], history: FileHistory) -> dict[str, str]:
-    """Map each changed file to the folder with which it is restored as a unit, in the order of writing.
+    """Map each changed file to the folder that must be restored with it as a unit, in the order of writing.
 
-    That is the file's outermost new folder, or else its own. A pass may run between two files of one checkpoint, so a
-    numbered folder counts as new as long as all of its files are recent.
+    That is the file's outermost new folder, or else the folder that contains it. A pass may run between two files of
+    one checkpoint, so a numbered folder counts as new as long as all of its files are recent.
     """
     stored = {name for name, file in history.files.items() if file.kind != "deleted" and not file.is_set_aside}
     known = restorable_files.folders(stored)

@@ -1,4 +1,4 @@
-"""One pass that stores what has changed in a pod's working directory."""
+"""Upload the changes in a pod's working directory. One scan and upload is called a pass."""
 
 import hashlib
 import math
@@ -29,10 +29,13 @@ HELD_FILES = 256  # The newest changed files stay open from the start of the pas
 
 
 class UploadPass:
-    """A pass, which ends with a commit in the script's `state`. Local copies go to `scratch`.
+    """One scan of the working directory and the upload of its changes.
 
-    It first announces the folders that await an upload. Then it lists the files in the order of their writing, whole
-    folders at a time, and the deletions last. So the index is always a state that the directory could have had.
+    The pass first writes an index that names the folders that are about to be uploaded. It then adds files to the index
+    in the order in which they were written, whole folders at a time, and records deletions last. So the index always
+    describes a state that the directory could have had.
+
+    `state` is the script's state, which the last index of the pass records. Temporary copies go to `scratch`.
     """
 
     def __init__(
@@ -51,7 +54,10 @@ class UploadPass:
         self._pending: dict[str, str] = {}  # The folder of each file that is not listed yet.
 
     def run(self, most_bytes: float = math.inf) -> bool:
-        """Store the changes. Return False if some have to wait. Raises OSError or a PacelineError."""
+        """Upload the changes, up to `most_bytes`.
+
+        Return False if some are left for a later pass. Raises OSError or a PacelineError.
+        """
         archive = self._archive
         own_round = archive.next_round()
         try:
@@ -79,7 +85,11 @@ class UploadPass:
         return is_complete and Obstacle.CHANGING not in self._obstacles.values()
 
     def _capture_changes(self) -> set[str]:
-        """Find the changed files, and return the names that are gone."""
+        """Find the changed files, and return the names of the deleted ones.
+
+        While the script runs, the newest changed files are opened at once, so that they can still be read if the script
+        deletes them.
+        """
         self._changed, gone = self._sync.changes()
         if self._state is State.RUNNING and self._changed:
             for name in sorted(self._changed, key=lambda name: -self._changed[name].ctime_ns)[:HELD_FILES]:
@@ -94,7 +104,7 @@ class UploadPass:
         return gone - self._changed.keys()
 
     def _capture(self, name: str, may_copy: bool = False) -> Captured | None:
-        """Open a file, or note why it has to wait."""
+        """Open a file for upload. If it cannot be uploaded now, record the reason and return None."""
         try:
             captured = Captured.of(self._sync.root / name)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
@@ -135,7 +145,7 @@ class UploadPass:
         return True
 
     def _batches(self, sizes: dict[str, int]) -> Iterator[list[list[str]]]:
-        """Yield the groups of files, with small ones together, so that they are uploaded in parallel."""
+        """Yield batches of file groups. Small groups share a batch, so that they are uploaded in parallel."""
         batch: list[list[str]] = []
         total = 0
         for group in upload_order.groups(dict(self._pending)):
@@ -153,7 +163,7 @@ class UploadPass:
         return is_changing and self._backlog.may_wait_for(self._pending[name])
 
     def _stage(self, name: str, progress: Progress) -> None:
-        """Upload one file without listing it, unless an earlier pass has done that."""
+        """Upload one file without adding it to the index yet. Skip it if an earlier pass uploaded this version."""
         archive = self._archive
         found = self._changed.pop(name).version
         if name in self._obstacles or (name in archive.staged and archive.staged[name][0] == found):
@@ -190,7 +200,7 @@ class UploadPass:
         self._archive.commit(State.RUNNING, set(self._pending.values()))
 
     def _finish(self, saves: dict[str, str]) -> None:
-        """Set aside the files that the script has left half-written, and write the attempt's last index."""
+        """Store half-written files with the suffix `.partial`, and write the attempt's last index."""
         archive = self._archive
         partial = [name for name in self._obstacles if self._set_aside(name)]
         warn_about("the script ended while it was writing a file, which is set aside", [n + PARTIAL for n in partial])
@@ -218,7 +228,7 @@ class UploadPass:
 
 
 def upload(archive: PodArchive, kind: Kind, name: str, captured: Captured, progress: Progress) -> ResultFile | None:
-    """Store a file as it was captured. Return None if it has been rewritten meanwhile."""
+    """Upload an opened file, and return its index entry. Return None if it was rewritten during the upload."""
     status = captured.status
     sha256 = ""
 

@@ -1,4 +1,4 @@
-"""The files in a pod's working directory that would end with the pod."""
+"""List the files in a pod's working directory that would be lost when the pod is deleted."""
 
 import os
 import re
@@ -19,7 +19,10 @@ EMPTY_DIR = re.compile(r"/kubernetes\.io~empty-dir/| - tmpfs ")  # In the line o
 
 
 class WorkingDirectory:
-    """A folder without its caches, its mounted volumes and what the patterns exclude. Raises UsageError."""
+    """A view of a folder that leaves out caches, mounted volumes and paths that match `exclude`.
+
+    The constructor raises UsageError for an invalid pattern.
+    """
 
     def __init__(self, path: Path, exclude: Sequence[str] = ()) -> None:
         self.path = path.resolve()
@@ -45,7 +48,7 @@ class WorkingDirectory:
                     yield name, status
 
     def excludes(self, name: str) -> bool:
-        """Return True if a pattern matches this path."""
+        """Return True if one of the exclude patterns matches this relative path."""
         return self._excluded is not None and bool(self._excluded.match_file(name))
 
     def versions(self) -> dict[str, int]:
@@ -63,12 +66,12 @@ def version(status: os.stat_result) -> int:
 
 
 def may_leave_the_pod(name: str) -> bool:
-    """Return False for credentials, and for names that an index cannot hold."""
+    """Return True if a file may be uploaded. Credentials and files with unprintable names may not."""
     return name.isprintable() and not CREDENTIALS.match_file(name)
 
 
 def volume_of(folder: Path) -> Path | None:
-    """Return the mount point of the volume on which a folder outlives the pod, or None."""
+    """Return the mount point of the volume that holds `folder`, or None if the folder is deleted with the pod."""
     mounts = _mounts()
     mount = next(parent for parent in (folder, *folder.parents) if str(parent) in mounts or parent.is_mount())
     is_own = mount in (Path("/"), Path(submitted_code.FOLDER).resolve())
@@ -76,7 +79,7 @@ def volume_of(folder: Path) -> Path | None:
 
 
 def _mounts() -> dict[str, str]:
-    """Return the line of each mount point. `os.path.ismount` misses a volume on the same disk."""
+    """Return each mount point's line in /proc/self/mountinfo. `os.path.ismount` misses a volume on the same disk."""
     with suppress(FileNotFoundError):
         lines = MOUNTS.read_text(errors="surrogateescape").splitlines()
         return {line.split(" ")[4].replace("\\040", " "): line for line in lines}

@@ -68,7 +68,11 @@ class _Finder(MetaPathFinder):
         return spec
 
     def _execute(self, name: str, run: Run, module: ModuleType) -> None:
-        """Use the hook up only now, because libraries look for torch without importing it."""
+        """Execute a module through its hook, and remove the hook.
+
+        Removing it in `find_spec` would be too early, because libraries call that to check for torch without importing
+        it.
+        """
         hook = self._ways.pop(name, None)
         if not self._ways and self in sys.meta_path:
             sys.meta_path.remove(self)
@@ -76,7 +80,10 @@ class _Finder(MetaPathFinder):
 
 
 class _LibraryFinder(_Finder):
-    """A finder for libraries that the script may never import, so that the one for torch can remove itself."""
+    """A `_Finder` for optional libraries, which the script may never import.
+
+    It is separate so that the finder for torch can leave `sys.meta_path` as soon as torch is imported.
+    """
 
 
 class _OwnPackages(MetaPathFinder):
@@ -136,7 +143,10 @@ def _without_collecting(run: Run) -> Run:
 
 
 def _adapt_to_version(version: str) -> None:
-    """Defer the compiler of a tested torch, or let the first worker warn of a newer one."""
+    """Defer the import of torch's compiler if this torch version is tested.
+
+    If the version is newer than the tested ones, print a warning on worker 0.
+    """
     # The file is loaded by its path, because this Python may have another Paceline, or none.
     spec: Any = importlib.util.spec_from_file_location("versions", os.path.join(ROOT, "paceline_core", "versions.py"))
     versions = importlib.util.module_from_spec(spec)
@@ -168,7 +178,10 @@ def _with_our_rendezvous(run: Run) -> Run:
 
 
 def _alone_without_a_group(run: Run) -> Run:
-    """Keep Accelerate from taking LOCAL_RANK, which selects a GPU, for a request to call init_process_group."""
+    """Wrap the import of `accelerate.state` so that Accelerate does not create a process group.
+
+    Without RANK, LOCAL_RANK only selects a GPU, so it is hidden while `PartialState` initializes.
+    """
 
     def exec_module(module: ModuleType) -> None:
         run(module)
@@ -264,7 +277,9 @@ def _start_probe(torch: ModuleType) -> None:
 
 @contextmanager
 def _own_packages() -> Iterator[None]:
-    """Import from the Paceline that this file belongs to. Afterwards, the script again sees its own, or none.
+    """Make `import paceline` load the copy that contains this file, within the `with` block.
+
+    Afterwards, the script's own installation of Paceline, if any, is visible again.
 
     The probe's modules therefore cannot import Paceline later, within a function.
     """
@@ -290,7 +305,7 @@ def _remove_packages() -> dict[str, ModuleType]:
 
 
 def _note_exception(environment: dict[str, str]) -> None:
-    """Tell the observer of an uncaught exception, which Python has already printed."""
+    """Record an uncaught exception for `paceline observe`. Python has already printed the traceback."""
     if (error := getattr(sys, "last_value", None)) is not None:
         with suppress(Exception), _own_packages():
             from paceline.diagnosis.observe import exception_notes, settings
@@ -311,7 +326,7 @@ def _training() -> Any:
 
 
 def _is_ours(url: str) -> bool:
-    """Return False for a rendezvous at an address of the script's own choice."""
+    """Return True if a rendezvous URL should use Paceline's store, and False if the script chose another address."""
     if url.startswith("env:"):
         return IN_RING or "MASTER_ADDR" not in os.environ
     return IN_RING and url.partition("?")[0] == COORDINATOR
@@ -345,7 +360,10 @@ def _rendezvous(original: Callable[..., Any], url: str, **options: Any) -> Itera
 
 
 def _as_helper(world_size: int | None) -> tuple[Any, int, int] | None:
-    """Return the store, rank and world size for a joined worker's child, or None in any other process."""
+    """Return the store, rank and world size for a child process of a worker that has already joined.
+
+    Return None in any other process.
+    """
     from paceline.training.backends.unmodified.process_counts import store_of_helper
     from paceline_core.lifecycle.launch import ProcessSettings
 
@@ -357,7 +375,7 @@ def _as_helper(world_size: int | None) -> tuple[Any, int, int] | None:
 
 
 def _warn_of_own_group() -> None:
-    """Warn that each worker's children train apart from the other workers', if training is what they do."""
+    """Warn, on rank 0, that each worker's child processes form a process group separate from other workers'."""
     import paceline
     from paceline.base.terminal import script_warnings
     from paceline.training.backends.unmodified.process_counts import OWN_GROUP
@@ -395,7 +413,7 @@ def _allow_init_after_distribute(dist: Any) -> None:
 
 
 class _DefaultTimeout(timedelta):
-    """A process group's timeout that the script has not chosen."""
+    """A process group's default timeout. The subclass distinguishes it from a timeout that the script passed."""
 
 
 def _outlast_stall_limit(c10d: Any) -> None:
@@ -431,7 +449,10 @@ def _replace_launcher() -> None:
 
 
 def _report_second_launcher() -> None:
-    """Have the coordinator told that an elastic agent has started this process. Another process imports Paceline."""
+    """Report to the coordinator that the script started this process with its own elastic agent, such as torchrun.
+
+    A helper process sends the report, so that this one does not have to import Paceline.
+    """
     variables = {name: value for name, value in os.environ.items() if name != "TORCHELASTIC_RUN_ID"}
     is_first = os.environ.get("LOCAL_RANK") == "0" and "--multiprocessing-fork" not in sys.orig_argv
     if IN_RING and is_first:

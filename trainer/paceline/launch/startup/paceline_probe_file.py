@@ -22,7 +22,7 @@ def write(text):
 
 def report(reason):
     # type: (str) -> None
-    """Report that this process is not measured. Without the file, print that."""
+    """Record in the probe file why this process is not measured. If that fails, print the reason to stderr."""
     line = "{} runs without being measured, because {}\n".format(sys.executable, reason)
     if not write(line) and sys.stderr is not None:
         sys.stderr.write("paceline: " + line)
@@ -37,7 +37,10 @@ class ReportOnImport:
 
     def find_spec(self, name, *_):
         # type: (str, *object) -> None
-        """Wait for a submodule, because libraries look for torch itself without importing it."""
+        """Report when a submodule of torch is imported.
+
+        A lookup of `torch` itself does not count, because libraries check for it without importing it.
+        """
         if self._reason and name.startswith("torch."):
             report(self._reason)
             self._reason = ""

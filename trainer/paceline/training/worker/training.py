@@ -183,7 +183,7 @@ class Training:
 
     @property
     def backend(self) -> Backend | None:
-        """Return the backend with which this worker has joined, if it has."""
+        """Return the backend with which this worker has joined, or None before it has joined."""
         return self.trainer or self._unmodified
 
     @property
@@ -241,7 +241,8 @@ class Training:
     def _record_frozen(self, model: torch.nn.Module) -> None:
         """Record a model's frozen weights, to compare them on a resume.
 
-        Those of a later stage are left out, because an earlier stage may have trained them.
+        A model that is added after training has begun is skipped, because an earlier stage may have trained its
+        weights.
         """
         is_saved = self.launch.spec.checkpoint is not None or self.launch.resume is not None
         if is_saved and self.launch.ordinal == 0 and not (self._has_read_data or self._data_sets.has_epoch_loop):
@@ -332,7 +333,7 @@ class Training:
         return ShardedLoader(loader, source, self)
 
     def steps(self, batches: Any, total: int) -> StepLoop:
-        """Return a loop of `total` steps over a sharded loader, without those that a resumed run has made."""
+        """Return a loop of `total` steps over a sharded loader. A resumed run skips the steps that it has completed."""
         if not isinstance(batches, ShardedLoader):
             raise UsageError(NOT_SHARDED.format(call="paceline.steps()", kind=type(batches).__qualname__))
         self._check_distributed("paceline.steps()")
@@ -376,7 +377,8 @@ class Training:
     # The methods that ShardedLoader calls.
 
     def correct_total_steps(self, added: int) -> None:
-        """Add to the `total_steps` of `distribute`, for a resumed run whose epochs have another length."""
+        """Correct the `total_steps` passed to `distribute` by `added`, when a resumed run's epochs have a new length.
+        """
         self._telemetry.total_correction.steps = added
 
     def count_samples(self, count: int) -> None:
@@ -397,7 +399,7 @@ class Training:
         return self.trainer.accepted_steps if self.trainer else 0
 
     def counts_steps(self) -> bool:
-        """Return True if the script has asked for its completed steps."""
+        """Return True if the script has asked how many steps it has completed, and so keeps its own step count."""
         return self.resume.script_counts_steps
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
@@ -409,7 +411,7 @@ class Training:
 
     @contextmanager
     def dry_run(self) -> Iterator[None]:
-        """Let the script process one batch without effect: no step, report or collective counts.
+        """Let the script process one batch without effect: its steps, reports and collectives are ignored.
 
         A prefetching script steps only after the context, so the dry run then lasts until its next iteration starts.
         """
@@ -484,7 +486,10 @@ class Training:
             self._preemption.hold(checkpoint, is_last)
 
     def _note_checkpoint(self, step: int) -> None:
-        """Leave the step for the pod's supervisor, which stores the script's files once that checkpoint is complete."""
+        """Write a checkpoint's step to a file for the pod's supervisor.
+
+        The supervisor uploads the script's files once that checkpoint is complete.
+        """
         if self.launch.results and self.launch.weights:
             note = Path(self.launch.weights, results_policy.CHECKPOINT_NOTE)
             draft = note.with_suffix(f".{self.launch.ordinal}")  # The workers of a pod share the note.
@@ -545,9 +550,10 @@ class Training:
             self._write_trace()  # A device's last steps are known only now.
 
     def _check_last_steps(self) -> None:
-        """Check the steps of undistributed optimizers, and the weights that were loaded, after the last update.
+        """Check, at exit, that undistributed optimizers and weights loaded after the last update agree across workers.
 
-        Where workers end with different weights anyway, even the same data gives other gradients.
+        A difference fails the worker only if all workers should have equal weights. Otherwise it is a warning, because
+        different weights give different gradients even for the same data.
         """
         knobs = self.launch.spec.knobs
         try:
@@ -565,12 +571,19 @@ class Training:
             final_weights.check(parameters, self.store_client, forgotten_steps)
 
     def _has_ended_early(self) -> bool:
-        """Return True if a resumed script trained nothing. That is harmless in a replacement that nobody waits for."""
+        """Return True if a resumed script ended before it trained anything.
+
+        A replacement worker is exempt if the strategy does not wait for all workers.
+        """
         is_harmless = self.launch.incarnation > 0 and not self.launch.spec.knobs.waits_for_all
         return self.resume.would_end_early and not (is_harmless or self._has_failed or self.is_over())
 
     def _fail(self, error: BaseException) -> None:
-        """Record the message passed to sys.exit, or the error that the script handled. The parent reports the code."""
+        """Abort the backend and write the failure record, for a script that exits with an error.
+
+        The record holds the message passed to sys.exit, or the exception that the script handled. The parent reports
+        the exit code.
+        """
         self._abort()
         cause = error.__context__ if isinstance(error, SystemExit) and not isinstance(error.code, str) else error
         if cause is not None:
@@ -582,7 +595,7 @@ class Training:
         failure.write(error, self.launch.termination_log, self._last_update())
 
     def _last_update(self) -> dict[str, int]:
-        """Return the field of a failure record with the step, if the worker knows the training's."""
+        """Return the `step` field for a failure record, or {} if this worker does not know the training's step."""
         knobs = self.launch.spec.knobs
         last = self.last_step() if knobs.waits_for_all and knobs.local is None else None  # Each step is an update.
         return {"step": last.version} if last else {}
@@ -608,7 +621,7 @@ class Training:
             log.warning("the trace could not be written: %s", problem)
 
     def _explain(self, error: BaseException) -> BaseException:
-        """Return the error to report for one that ended the script."""
+        """Return a more helpful error in place of the one that ended the script, or the same error if none applies."""
         if self.launch.shares_gpu and (refusal := explain_shared_gpu(error)):
             return refusal
         if refusal := explain_symmetric_memory(error) or explain_hidden_gpu(error, os.environ):

@@ -56,7 +56,7 @@ class RingBackend(TrainingBackend):
     _checkpoints: WorkerCheckpoints
 
     def explain(self, error: BaseException) -> BaseException:
-        """Name the worker that broke a collective."""
+        """Return `error`, or an error that names the worker that broke a collective."""
         return self._member.explain(error)
 
     def last_step(self) -> LastStep | None:
@@ -229,7 +229,10 @@ class AllReduceBackend(RingBackend):
         return any(group.since_step.was_overwritten() for group in self._groups)
 
     def explain(self, error: BaseException) -> BaseException:
-        """Name the worker that broke the ring. An error in a replayed step is not the script's fault either."""
+        """Return `error`, or an error that names the worker that broke the ring.
+
+        An error in a replayed step without gradients becomes PeerLost, because it is not the script's fault.
+        """
         if any(group.steps_to_replay and group.hides_gradients for group in self._groups) and not isinstance(
             error, PacelineError
         ):

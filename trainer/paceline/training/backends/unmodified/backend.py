@@ -83,7 +83,10 @@ class UnmodifiedBackend(Backend):
         return self._store
 
     def hand_over(self) -> RendezvousStore:
-        """Stop observing, because the script calls paceline.distribute(), and return the store."""
+        """Remove the measuring hooks and return the rendezvous store, when the script calls paceline.distribute().
+
+        Raises UsageError if measuring has already started.
+        """
         if self._member is not None:
             raise UsageError(STEPPED_EARLY if self._replicated is None else REDUCED_TWICE)
         self._hooks.remove()
@@ -112,7 +115,10 @@ class UnmodifiedBackend(Backend):
         return self._member.steps.last if self._member else None
 
     def explain(self, error: BaseException) -> BaseException:
-        """Name the worker that broke the ring, or the wrong rank that a sampler has rejected."""
+        """Return a more helpful error in place of `error`, if the cause is known.
+
+        It names the worker that broke the ring, or the wrong rank or world size that a sampler has rejected.
+        """
         if self._miscount and isinstance(error, ValueError) and not (self._member and self._member.number):
             explained = UsageError(f"{error}: {self._miscount}")
             explained.__cause__ = error
@@ -149,7 +155,11 @@ class UnmodifiedBackend(Backend):
         return self._member
 
     def started(self, model: TrainedModel, phase_hooks: PhaseHooks) -> Waiting:
-        """Join the ring. A script that never steps does so only when it ends."""
+        """Join the ring when measuring starts, and return the tracker of this worker's waits.
+
+        A script that never steps joins only when it ends. Raises UsageError for settings that cannot apply to such a
+        script.
+        """
         policy = self.launch.spec.checkpoint
         if policy is not None and policy.optional and self.launch.resume in (None, NEWEST):
             self._warn_on_one_worker("no-checkpoints", HAS_NO_CHECKPOINTS)
@@ -173,7 +183,7 @@ class UnmodifiedBackend(Backend):
         return member.waiting
 
     def step_begins(self, optimizer: torch.optim.Optimizer, counts: bool) -> None:
-        """Note what the optimizer trains, for the comparisons of weights."""
+        """Record which parameters the optimizer trains, so that they can be compared across workers."""
         if optimizer not in self._optimizers:
             self._optimizers.add(optimizer)
             self._final.add_optimizer(optimizer)
@@ -191,7 +201,10 @@ class UnmodifiedBackend(Backend):
         self._inject_delay()
 
     def _inject_delay(self) -> None:
-        """Apply the part of --slow that has no hook of its own: the script's loader, or a model that is no module."""
+        """Apply the `--slow` delay after a step, where no hook can apply it.
+
+        That is the case for data loading, and for compute if the model is not an `nn.Module`.
+        """
         delay = self.telemetry.injected_delay
         if delay.part is Slowed.DATA:
             self.telemetry.clock.enter("data")

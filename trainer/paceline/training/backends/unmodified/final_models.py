@@ -13,14 +13,17 @@ MAX_PARTS = 4  # Each part's parameters stay in memory until the script ends.
 
 
 class FinalModels:
-    """The model, and what each optimizer trains besides it. Parts that torch has sharded are left out."""
+    """The parameters that should be equal on all workers at the end, in named parts.
+
+    One part is the model, and each optimizer's other parameters are another. Parts that torch has sharded are left out.
+    """
 
     def __init__(self) -> None:
         self._parts: dict[str, dict[str, torch.Tensor]] = {}
         self._known = set[torch.Tensor]()
 
     def add_model(self, model: torch.nn.Module, is_replicated: bool) -> None:
-        """Add the script's model. Unless it `is_replicated`, its parameters are expected to differ."""
+        """Add the script's model. Its parameters are compared only if `is_replicated` is set and it is not sharded."""
         self._known.update(model.parameters())
         if is_replicated and not is_sharded(model):
             self._add(f"the model ({type(model).__name__})", model.named_parameters())
@@ -32,7 +35,10 @@ class FinalModels:
         self._add(name, ((str(index), parameter) for index, parameter in enumerate(others)))
 
     def first_difference(self, store: RendezvousStore) -> str | None:
-        """Name a part that has the same shapes but other values on a worker that ended earlier. This never waits."""
+        """Return the name of a part whose values differ from those of a worker that ended earlier, or None.
+
+        Checksums are compared through the store, and only for equal shapes. This never waits for another worker.
+        """
         different = []
         for name, parameters in self._parts.items():
             filled = {key: each for key, each in parameters.items() if each.untyped_storage().nbytes()}

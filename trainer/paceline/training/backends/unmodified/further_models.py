@@ -14,11 +14,11 @@ log = logging.getLogger("paceline")
 
 
 class FurtherModels:
-    """A script's second and later models, in the order in which it wraps them.
+    """A script's second and later DDP models, in the order in which it wraps them.
 
-    A script that trains in a function drops its models before it ends, so they are held here. One that trains a model
-    for each fold must be able to free them. So a new model releases those from before the last step, until an
-    optimizer trains them again.
+    A script that trains inside a function drops its models before it ends, so strong references are kept here. But a
+    script that trains one model per cross-validation fold must be able to free them. So adding a model after a step
+    releases the earlier ones, until an optimizer trains them again.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class FurtherModels:
         self._models.append(ref(model))
 
     def step_begins(self, optimizer: Optimizer) -> None:
-        """Hold the models that this optimizer trains."""
+        """Keep a strong reference to each model that this optimizer trains."""
         self._has_stepped = True
         if not self._models or optimizer in self._optimizers:
             return
@@ -50,7 +50,7 @@ class FurtherModels:
                 self._held[index] = model
 
     def remaining(self) -> dict[int, Module]:
-        """Return the models that still exist, by their number among all of the script's, and log the others."""
+        """Return the models that still exist, numbered from 1, and log a warning for each discarded one."""
         found = {}
         for number, known in enumerate(self._models, 1):
             if (model := known()) is not None:

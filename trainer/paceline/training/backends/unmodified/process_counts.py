@@ -25,7 +25,10 @@ _stores: list[RendezvousStore] = []  # torch keeps no reference to the Python pa
 
 
 def refuse_second_process(launch: ProcessSettings, store: StoreClient) -> None:
-    """Raise UsageError if another child process of this worker has joined. A single child may train in its place."""
+    """Raise UsageError if several child processes of one worker try to join.
+
+    A single child may train on the worker's behalf.
+    """
     if launch.world_size == 1 or parent_process() is None:
         return
     if store.differs_from(f"process of {launch.name}.{launch.incarnation}", str(os.getpid())) is not None:
@@ -33,12 +36,15 @@ def refuse_second_process(launch: ProcessSettings, store: StoreClient) -> None:
 
 
 def mark_joined() -> None:
-    """Let the processes that this one starts know that it is the worker."""
+    """Set an environment variable that tells child processes that this process has joined as the worker."""
     os.environ[JOINED] = str(os.getpid())
 
 
 def store_of_helper(launch: ProcessSettings, port: str) -> Any:
-    """Return the store for a group of the workers' children, as dcp.async_save starts them, or None in a worker."""
+    """Return the store for a process group of the workers' child processes, such as dcp.async_save starts.
+
+    Return None unless this process is the child of a worker that has joined.
+    """
     parent = parent_process()
     if parent is None or os.environ.get(JOINED) != str(parent.pid):
         return None

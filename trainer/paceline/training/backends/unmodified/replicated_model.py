@@ -29,7 +29,7 @@ class ReplicatedModel:
         self._is_updated = False  # In this step. A script may do anything with a model that it has finished.
 
     def step_begins(self, optimizer: Optimizer) -> None:
-        """Stop comparing weights if the script lets them differ. Any optimizer's step counts."""
+        """Record whether this step updates the model, and stop comparing weights if the script lets replicas differ."""
         if optimizer not in self._optimizers:
             self._optimizers[optimizer] = not set(self.parameters).isdisjoint(trained_parameters(optimizer))
         self._is_updated |= self._optimizers[optimizer]

@@ -16,9 +16,10 @@ CHUNK = 1 << 20
 
 
 def main(worker: int, dumps: int, frozen_seconds: float, period: float, script_timeout: float) -> None:
-    """Follow the process `worker` until it exits. It writes its stacks to the descriptor `dumps` on request.
+    """Report for the process with the PID `worker` whenever it is idle or frozen, until it exits.
 
-    `script_timeout` is that of its script's collectives, or 0 if there is none.
+    The worker writes its stacks to the descriptor `dumps` when it is signaled. `script_timeout` is the timeout of the
+    script's collectives, or 0 if there is none.
     """
     link = None
     unread = line = b""

@@ -22,7 +22,10 @@ READ_BYTES = 1 << 20
 
 
 class IdleReporterLink:
-    """The sender of one worker's reports, at most one per `period`. It kills the worker if the answer says so."""
+    """A connection that sends one worker's idle reports to the control server, at most one per `period`.
+
+    It kills the worker if the server's reply requests that.
+    """
 
     def __init__(self, worker: int, target: int, dump_signal: int, dumps: int, period: float) -> None:
         launch = ProcessSettings.from_environment(os.environ)
@@ -38,7 +41,7 @@ class IdleReporterLink:
         self._dumped: dict[int, list[Frame]] = {}  # The stacks since the worker froze.
 
     def report(self, report: bytes) -> None:
-        """Send the worker's own report. An empty one means that it is making progress."""
+        """Forward a report that the worker wrote. An empty one means progress, and closes the connection."""
         self._dumped = {}
         if report:
             self._send(report)
@@ -46,7 +49,10 @@ class IdleReporterLink:
             self._close()
 
     def report_frozen(self, idle: float, silence: float, thread: int, native: bool, timeout: float | None) -> None:
-        """Report for a worker that had been idle for `idle` seconds when it fell silent. See `IdleReport`."""
+        """Send a report on behalf of a worker that has stopped responding, with stacks from a signal-triggered dump.
+
+        The worker had been idle for `idle` seconds, and has been silent for `silence` seconds since. See `IdleReport`.
+        """
         self._dumped = self._dumped or self._dump()
         frames = self._dumped.get(thread, [])
         stacks = own_stacks.select(self._dumped, thread)
