@@ -151,9 +151,9 @@ class Result(Lenient, kw_only=True):
         error: Failure | None = None,
         **own: Any,
     ) -> "Result":
-        """Return the result of a job with this last status, which started at this Unix time.
+        """Build the result of a job from its last status. `started` is a Unix time.
 
-        `own` are the fields that only the caller knows. They take precedence over those of the status.
+        `own` are further fields of the result, which only the caller knows. They override the values from the status.
         """
         status = status or Status(workers=())
         result = cls(
@@ -192,7 +192,7 @@ class Result(Lenient, kw_only=True):
         return health_warnings(self.health, self.loss_not_finite, self.weights_not_finite)
 
     def last_status(self) -> Status | None:
-        """Return as much of the job's last status as the result holds, or None if it has no workers."""
+        """Rebuild the job's last status from the fields in the result, or return None if it has no workers."""
         if not self.workers:
             return None
         return Status(

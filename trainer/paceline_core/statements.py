@@ -23,7 +23,7 @@ Evidence = TypeVar("Evidence")
 
 @dataclass(frozen=True)
 class Statement(Generic[Evidence]):
-    """A text and its condition. The text is formatted with the evidence as `{0}`."""
+    """A message template, and the condition `holds` under which it applies. In `text`, `{0}` is the evidence."""
 
     text: str
     holds: Callable[[Evidence], object]

@@ -51,7 +51,7 @@ class GoodputStatus(Struct, kw_only=True):
 
 
 class LossNotFinite(Struct, kw_only=True, omit_defaults=True):
-    """The first non-finite loss of a training or, if `worker` is None, of the worker that it belongs to."""
+    """The first non-finite loss of a training. `worker` is None if the record is part of one worker's status."""
 
     worker: Count | None = None
     step: Count
@@ -59,7 +59,7 @@ class LossNotFinite(Struct, kw_only=True, omit_defaults=True):
 
 
 def health_warnings(health: HealthWarnings, loss: LossNotFinite | None, weights: str | None) -> list[HealthWarning]:
-    """Return the warnings of a document with these fields."""
+    """Combine a document's health warnings with those for its non-finite `loss` and `weights` fields."""
     of_loss = finiteness.of_loss(loss.worker or 0, loss.step, loss.value) if loss else None
     return with_reported(health, of_loss, weights and finiteness.of_weights(weights))
 
@@ -80,7 +80,7 @@ class StallStatus(Struct):
 
 
 class LauncherWarning(Struct, frozen=True):
-    """A way in which a job and its launcher do not fit together. `failures/launcher_hints.py` has the reasons."""
+    """A warning that a job's command does not suit its launcher. `failures/launcher_hints.py` has the reasons."""
 
     reason: str
     message: str
@@ -110,7 +110,7 @@ class CheckpointStatus:
     grace_warning: str | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Return the JSON object, which has the last three keys only while they apply."""
+        """Return the JSON object, without `error`, `transfer` and `grace_warning` if they are None."""
         optional = ("error", "transfer", "grace_warning")
         return {
             key: value for key, value in msgspec.to_builtins(self).items() if value is not None or key not in optional

@@ -85,7 +85,10 @@ def seconds_since_last_worker(observed: Observed) -> float:
 
 
 def ended_servers(observed: Observed) -> EndedServers | None:
-    """Return the record of the servers that have succeeded, which lets their pods go before the training finishes."""
+    """Return the updated record of the servers that have succeeded, or None if none has.
+
+    Once it is in the status, their pods can be deleted before the training finishes.
+    """
     state = observed.state
     exited = (p for p in observed.current if not p.is_worker and p.succeeded and not p.waits)
     # If a node's clock is behind, a terminated server appears to have finished before its termination.
@@ -98,7 +101,10 @@ def ended_servers(observed: Observed) -> EndedServers | None:
 
 
 def to_release(observed: Observed, decision: Decision) -> list[Pod]:
-    """Return the protected pods whose success the status has recorded, or that the decision deletes."""
+    """Return the succeeded pods whose finalizer can be removed.
+
+    That is safe once the status records their success, the training has finished, or the decision deletes them.
+    """
     state = observed.state
     deleted = {pod.uid for pod in decision.delete}
     succeeded = [p for p in observed.pods if p.is_protected and p.phase == "Succeeded" and not p.waits]

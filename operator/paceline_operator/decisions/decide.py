@@ -47,10 +47,10 @@ def decide(observed: Observed) -> Decision:
 
 
 def _after_correction(observed: Observed) -> PersistedState | None:
-    """Return the state of a training whose templates have changed since its pods were created, or None.
+    """Return a suspended state if the pod templates have changed since the pods were created, or else None.
 
-    The CRD allows that only before it trains, and while it is suspended. Its pods go as in a suspension, so that no
-    restart is counted and a queue admits it anew.
+    The CRD allows such a change only before the training has trained, and while it is suspended. The old pods are
+    deleted as in a suspension, so that no restart is counted and a queue admits the training again.
     """
     state = observed.state
     if state.suspended or state.templates is None or state.templates == observed.templates:

@@ -38,7 +38,10 @@ class Decision:
         return self.remove or ends or unseen or later or retries
 
     def may_be_premature(self, observed: Observed) -> bool:
-        """Return True if the decision is irreversible and newer information could change it. Full success is safe."""
+        """Return True if the decision is irreversible and newer information could change it.
+
+        A decision that the training has succeeded is never premature once all servers have ended.
+        """
         has_succeeded = observed.state.result is None and self.state.result == "Succeeded" and observed.servers_ended
         return self.is_irreversible(observed.state) and not has_succeeded
 

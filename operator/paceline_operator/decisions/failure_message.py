@@ -1,4 +1,4 @@
-"""Explain the pod that failed first with the training's last report. Pure."""
+"""Write the status message for the pod that failed first, using the training's last report. Pure."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ TOO_SMALL = "raise resources.limits.memory, or reduce the batch size"
 
 
 def explained(observed: Observed, end: End) -> str:
-    """Return the message for a failure. One that Kubernetes has caused needs no explanation."""
+    """Return a failure's message, with an explanation if the script failed, and any hint about the manifest."""
     message = with_untested_torch(_message(observed, end), end.process.untested_torch)
     hint = None if end.is_hardware else _hint(observed, end)
     return message if hint is None else f"{message.rstrip('.')}. {hint}"
@@ -52,7 +52,7 @@ def _message(observed: Observed, end: End) -> str:
 
 
 def explanation(observed: Observed, end: End) -> Explanation:
-    """Explain a pod whose processes have ended, as `paceline run` and `paceline observe` do."""
+    """Explain why a pod's processes ended, with the same logic as `paceline run` and `paceline observe`."""
     pod = observed.by_replica[end.replica]
     process = replace(end.process, line=end.process.line if pod.is_worker else "", is_victim=end.lost_peer)
     memory = _fastest_growing(observed, pod, on_device=process.lacked == symptoms.DEVICE)

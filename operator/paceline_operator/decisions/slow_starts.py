@@ -1,4 +1,4 @@
-"""Pods that are slow to start, for which the others time out. That is not the training's fault. Pure.
+"""Handle pods that start so slowly that the others time out waiting. That is not the training's fault. Pure.
 
 Before the workers have joined, the start is retried within the same attempt: the pods that have started are recreated,
 and the pending ones keep their place in the scheduler's queue, their image pull or their running init container.
@@ -51,7 +51,7 @@ def cause(observed: Observed, victims: Sequence[Pod]) -> End | None:
 
 
 def may_pass(behind: End) -> bool:
-    """Return True if this cause is a slow start that may pass."""
+    """Return True if the failure is a slow start, or another obstacle to starting that may resolve by itself."""
     return behind.reason in (SLOW_START, *PASSING)
 
 
@@ -65,7 +65,7 @@ def activity(pod: Pod) -> str:
 
 
 def _late(observed: Observed, victims: Sequence[Pod]) -> Pod | None:
-    """Return a pod that has started, but only so late that it had less than the start timeout to join."""
+    """Return a pod that started much later than the victims and is still within its start timeout, or None."""
     first = min((p.started for p in victims if p.started is not None), default=None)
     if first is None:
         return None
@@ -83,7 +83,10 @@ def _late(observed: Observed, victims: Sequence[Pod]) -> Pod | None:
 
 
 def noted(observed: Observed, slow: End) -> PersistedState:
-    """Return the state with a slow start counted. Waiting for room is not, because longer waits would hold nodes."""
+    """Return the state with one more slow start counted, which extends the start timeout of new pods.
+
+    A wait for scheduling is not counted, because a longer timeout would keep the other pods' nodes idle.
+    """
     has_nodes = all(p.scheduled is not None for p in observed.current if p.phase == "Pending")
     if slow.reason != SLOW_START or not has_nodes:
         return observed.state
@@ -91,7 +94,10 @@ def noted(observed: Observed, slow: End) -> PersistedState:
 
 
 def can_retry(observed: Observed) -> bool:
-    """Return True if nothing has happened in this attempt that a pending pod's settings would have to reflect."""
+    """Return True if the start can be retried within this attempt, keeping the pending pods.
+
+    That is so until the workers have joined, one has ended, or the coordinator was lost.
+    """
     return not (observed.state.joined or observed.ended_workers or observed.coordinator_was_lost)
 
 
@@ -101,7 +107,10 @@ def begin_retry(observed: Observed, slow: End) -> Decision:
 
 
 def retry(observed: Observed) -> Decision:
-    """Delete the pods that have started. Their successors are created only after that, so that they never meet."""
+    """Delete the pods that have started, and end the retry once they are gone.
+
+    Their replacements are created only after that, so that old and new pods never connect to each other.
+    """
     started = [p for p in observed.pods if p.phase != "Pending" or p.stopped]
     if started:
         return clear(observed, started)

@@ -9,7 +9,7 @@ QUOTED_LENGTH = 300
 
 @dataclass(frozen=True)
 class MarkRules:
-    """The marks that mean broken hardware."""
+    """The node conditions and taints that indicate broken hardware."""
 
     conditions: Mapping[str, str] = field(default_factory=dict)  # The bad status of each type.
     taints: frozenset[str] = frozenset()  # Their keys.
@@ -22,7 +22,7 @@ class MarkRules:
         return cls(conditions, frozenset(value.get("taints") or ()))
 
     def mark_of(self, node: Mapping[str, Any]) -> str:
-        """Quote a Node's first mark, or return "" if it has none."""
+        """Describe the first condition or taint that marks a Node as broken, or return "" if there is none."""
         for condition in node.get("status", {}).get("conditions") or ():
             if self.conditions.get(condition["type"]) == condition["status"]:
                 details = ": ".join(filter(None, (condition.get("reason"), condition.get("message"))))

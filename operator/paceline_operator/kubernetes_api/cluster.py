@@ -136,7 +136,7 @@ class Cluster:
         return self._http.watch(_folder(*KINDS[kind], namespace), NO_QUERY if kind == NODE else OF_TRAININGS, version)
 
     async def any_node(self) -> None:
-        """List one Node, which fails if the operator may not."""
+        """List one Node, to test the operator's permission. Raises CallFailed if it is forbidden."""
         await self._http.call("GET", _folder(*KINDS[NODE], None), {"limit": "1"}, read=partial_objects.page)
 
     async def events(self, namespace: str, uid: str) -> list[Object]:

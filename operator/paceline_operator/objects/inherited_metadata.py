@@ -35,7 +35,10 @@ def _shared(entries: Raw) -> Raw:
 
 
 def _selected_labels(pod: Raw) -> Iterator[str]:
-    """Yield the labels by which workers spread or gather. A server with one could displace a worker."""
+    """Yield the label keys that a pod's affinity and topology spread rules select.
+
+    A server that inherited one could take a worker's place.
+    """
     terms = list(pod.get("topologySpreadConstraints", ()))
     for kind in ("podAffinity", "podAntiAffinity"):
         rules = pod.get("affinity", {}).get(kind, {})

@@ -15,7 +15,10 @@ HIGHEST_WEIGHT = 100
 
 
 def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[str]) -> Mapping[str, Any]:
-    """Return the template with protection from autoscalers, unless it overrides that, and with nodes to avoid."""
+    """Return the template with an anti-affinity preference for the `avoided` nodes, and autoscaler annotations.
+
+    The annotations protect the pod from eviction if the run policy calls for that. The template's own values win.
+    """
     metadata = template.get("metadata", {})
     protects = spec.run_policy.protect_from_autoscalers
     if protects is None:  # Karpenter sends a protected pod no SIGTERM on a spot node's warning, so it would not save.
@@ -30,7 +33,10 @@ def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[
 
 
 def excluding(template: Mapping[str, Any], nodes: Sequence[str]) -> Mapping[str, Any]:
-    """Return the template with a requirement against these nodes. The operator recreates a pod that then finds none."""
+    """Return the template with a required node affinity that excludes these nodes.
+
+    If the pod then cannot be scheduled, the operator recreates it once the exclusion ends.
+    """
     if not nodes:
         return template
     affinity = template["spec"].get("affinity", {})
@@ -45,7 +51,10 @@ def excluding(template: Mapping[str, Any], nodes: Sequence[str]) -> Mapping[str,
 
 
 def tolerates_unreachable(template: Mapping[str, Any]) -> bool:
-    """Return True if a template names the taint of an unreachable node. One that tolerates all taints does not."""
+    """Return True if a template explicitly tolerates the taint of an unreachable node.
+
+    A toleration of all taints does not count.
+    """
     tolerations = template["spec"].get("tolerations", ())
     return any(each.get("key") == UNREACHABLE and each.get("effect") in (None, "", "NoExecute") for each in tolerations)
 
@@ -56,7 +65,10 @@ def _other_than(nodes: Sequence[str]) -> list[Mapping[str, Any]]:
 
 
 def _avoiding(affinity: Mapping[str, Any], nodes: Sequence[str]) -> Mapping[str, Any]:
-    """Add a preference against the nodes. A requirement would block a training for good where no other node fits."""
+    """Return the affinity with a preference against these nodes.
+
+    A requirement would block the training forever if no other node fits.
+    """
     own = affinity.get("nodeAffinity", {})
     preferred = [*own.get(PREFERRED, ()), {"weight": HIGHEST_WEIGHT, "preference": {"matchFields": _other_than(nodes)}}]
     return {**affinity, "nodeAffinity": {**own, PREFERRED: preferred}}

@@ -8,7 +8,7 @@ ROOT = 0  # The user ID.
 
 
 def names_user(pod: Raw, container: Raw) -> bool:
-    """Return True if a pod's spec says as whom a container runs, or whether that may be root."""
+    """Return True if `runAsUser` or `runAsNonRoot` is set for a container, on itself or on its pod."""
     context = {**pod.get("securityContext", {}), **container.get("securityContext", {})}
     return "runAsUser" in context or "runAsNonRoot" in context
 
@@ -42,5 +42,5 @@ def _confined(container: Raw, of_pod: Raw) -> dict[str, Any]:
 
 
 def _asks_for_root(context: Raw) -> bool:
-    """Return True if a container names root, or names no user and allows its image's to be root."""
+    """Return True if a security context sets `runAsUser: 0`, or sets `runAsNonRoot: false` and no user."""
     return bool(context["runAsUser"] == ROOT) if "runAsUser" in context else context.get("runAsNonRoot") is False

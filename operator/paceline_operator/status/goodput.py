@@ -17,7 +17,7 @@ def to_status(ledger: Ledger) -> dict[str, Any]:
 
 
 def from_status(status: Mapping[str, Any]) -> Ledger:
-    """Read what `to_status` wrote."""
+    """Parse the ledger from the status, as written by `to_status`."""
     return Ledger(
         until=pod_view.seconds(status["accountedTime"]) or 0.0,
         stage=Stage(status["stage"]),

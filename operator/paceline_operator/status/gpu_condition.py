@@ -10,7 +10,10 @@ REASON = "TrainingOnCpu"
 
 
 def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tuple[bool, str, str] | None:
-    """Return the condition, or None. It stays, because a replaced coordinator does not get the report again."""
+    """Return the GpuUnused condition's value, reason and message, or None.
+
+    Once set, the condition is kept, because a replaced coordinator does not get the report again.
+    """
     known = message(before)
     if known is not None:
         return True, REASON, known
@@ -21,7 +24,7 @@ def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tupl
 
 
 def message(status: Mapping[str, Any]) -> str | None:
-    """Return the condition's message in a status, or None if it does not hold."""
+    """Return the GpuUnused condition's message from a status, or None unless the condition is True."""
     return next(
         (c["message"] for c in status.get("conditions", ()) if (c["type"], c["status"]) == (TYPE, "True")), None
     )

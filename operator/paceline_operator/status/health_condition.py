@@ -10,7 +10,10 @@ TYPE = "Unhealthy"
 
 
 def decide(progress: TrainingProgress | None, before: Mapping[str, Any]) -> tuple[bool, str, str] | None:
-    """Return the condition, or None. Without a new report, the old condition is kept, so that it outlives the pods."""
+    """Return the Unhealthy condition's value, reason and message, or None if there is no health warning.
+
+    Without a new report, the previous condition is kept, so that it outlives the pods.
+    """
     if progress is None:
         known = next((each for each in before.get("conditions", ()) if each["type"] == TYPE), None)
         return None if known is None else (known["status"] == "True", known["reason"], known["message"])

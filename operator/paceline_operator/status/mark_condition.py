@@ -1,4 +1,4 @@
-"""The condition about a training's nodes that a health checker has marked as broken. Pure."""
+"""Compute the condition that reports pods on nodes that a health checker has marked as broken. Pure."""
 
 from paceline_operator.inputs.observed import Observed
 
@@ -6,7 +6,7 @@ TYPE = "NodeMarked"
 
 
 def decide(observed: Observed) -> tuple[bool, str, str] | None:
-    """Return the condition, or None if it does not hold."""
+    """Return the condition's value, reason and message, or None if no running pod is on a marked node."""
     pods = [pod for pod in observed.current if pod.node in observed.marks and pod.phase == "Running"]
     if not pods or observed.state.result is not None:
         return None

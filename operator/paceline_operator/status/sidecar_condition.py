@@ -1,4 +1,4 @@
-"""The condition about sidecars that have failed beside a process that still runs. Pure."""
+"""Compute the condition that reports a failed sidecar in a pod whose main container still runs. Pure."""
 
 from paceline_operator.inputs.observed import Observed
 
@@ -6,7 +6,7 @@ TYPE = "SidecarFailed"
 
 
 def decide(observed: Observed) -> tuple[bool, str, str] | None:
-    """Return the condition, or None if it does not hold."""
+    """Return the condition's value, reason and message, or None if no running pod has a failed sidecar."""
     pods = [pod for pod in observed.current if pod.failed_sidecars and pod.phase == "Running" and not pod.stopped]
     if not pods or observed.state.result is not None:
         return None

@@ -37,7 +37,10 @@ class EditBackoff:
         self._accepted: dict[Key, _Accepted] = {}
 
     def wait(self, training: Object, pod_edits: int) -> float:
-        """Return the seconds to skip the training. At 0, its edits count as repaired. `pod_edits` is cumulative."""
+        """Return the seconds to wait before reconciling a training that someone else has edited, or 0.
+
+        After a 0, the edits so far count as repaired. `pod_edits` is the cumulative count of edits to its pods.
+        """
         key = Key.of(training)
         accepted = self._accepted.get(key)
         if accepted is None or accepted.training["metadata"]["uid"] != training["metadata"]["uid"]:

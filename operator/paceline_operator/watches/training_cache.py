@@ -76,7 +76,10 @@ class TrainingCache:
             self._known[key].pod_edits += 1
 
     def record_training(self, key: Key, training: Object, gone: bool = False) -> None:
-        """Record a training's state or deletion. Of two with the same name, the newer wins: the other is gone."""
+        """Cache a training or its deletion, unless the cache has a later version.
+
+        A recreated training replaces the old one.
+        """
         if self._is_late(training, gone):
             return
         known = self._known.setdefault(key, _Known())
@@ -200,13 +203,13 @@ def _slot(pod: Object) -> list[object]:
 
 
 def _has_restarted(before: Object, after: Object) -> bool:
-    """Return True if an order has moved the pod to the next attempt, which is the operator's own edit."""
+    """Return True if the pod has moved to the next attempt by an in-place restart, which the operator ordered."""
     old, new = before["pod"], after["pod"]
     return bool(old and new and new.order and new.order.attempt == new.attempt == old.attempt + 1)
 
 
 def _at(item: Object, version: int) -> Object:
-    """Return a copy of an object with the version at which it is known to be deleted."""
+    """Return a copy of an object whose resourceVersion is at least `version`, to record its deletion."""
     return {**item, "metadata": {**item["metadata"], "resourceVersion": str(max(version, _version(item)))}}
 
 

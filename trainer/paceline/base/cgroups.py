@@ -44,7 +44,7 @@ class MemoryLimits:
 
 
 def _limits(folder: Path, names: tuple[str, ...]) -> list[int]:
-    """Return the bytes in those of a cgroup's files that set a limit."""
+    """Return the limits, in bytes, that these files of a cgroup set. Files without a limit are skipped."""
     return [limit for name in names if 0 < (limit := sizes(folder / name)[""]) < NO_LIMIT]
 
 

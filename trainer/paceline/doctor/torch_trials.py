@@ -28,7 +28,7 @@ INDUCTOR_DEVICES = ("cpu", "cuda", "xpu")
 
 
 def run(name: str, launch: ProcessSettings) -> Finding:
-    """Make one of the TRIALS. Workers that share a GPU make it on the CPU, because NCCL refuses them."""
+    """Run one of the TRIALS, and return its finding. Workers that share a GPU use the CPU, as NCCL refuses them."""
     device = torch.device("cpu") if launch.shares_gpu else machine.own_device()
     dist.init_process_group(collective_backend(device))
     if name == CAPTURE and _graph_class(device) is None:
@@ -61,7 +61,9 @@ def _train_with_fsdp(trial: Trial, _: ProcessSettings) -> None:
 
 
 def _train_and_kill(trial: Trial, launch: ProcessSettings) -> None:
-    """Train in a ring beside torch's default group, as the integrations do. All workers restart after the kill."""
+    """Train with paceline.distribute() and kill one worker after a checkpoint, so that all workers restart. torch's
+    default process group exists beside the ring's, as it does with the integrations.
+    """
     model, optimizer = paceline.distribute(trial.model, trial.optimizer())
     loader = paceline.shard(DataLoader(trial.data.flatten(0, 1)))  # type: ignore[arg-type]
     is_victim = launch.ordinal == VICTIM and not paceline.completed_steps()

@@ -36,7 +36,7 @@ def training() -> "Training":
 
 
 def alone(is_alone: bool = True) -> AbstractContextManager[None]:
-    """Return a context in which collectives involve no other worker, and see this one's value for each."""
+    """Return a context in which collectives involve no other worker, and use this worker's value for every rank."""
     return training().store_client.alone(is_alone)
 
 

@@ -29,7 +29,7 @@ def warn_of_uncalled(hooks: Sequence[str]) -> None:
 
 
 def warn_of_early_stop() -> None:
-    """Explain why a resumed run makes no step, whatever its number of epochs."""
+    """Warn, on worker 0, that a resumed run makes no step because the saved run had stopped early."""
     if environment.training().launch.ordinal == 0:
         _warn_once("the saved run had stopped early, so this one makes no step; to train on, start from its weights")
 

@@ -56,10 +56,10 @@ def explain(period: Period) -> list[Finding]:
 
 
 def _waits_for_streams(period: Period) -> bool:
-    """Return True if only some workers spend much time in a wait for another stream.
+    """Return True if some workers, but not all, spend much time waiting for another GPU stream.
 
-    All workers would take part in a collective, so that stream computes or copies. This counts as waiting, and so the
-    others would seem slow.
+    All workers would take part in a collective, so that stream must be computing or copying. Its time is measured as
+    waiting, which would wrongly make the other workers look slow.
     """
     least = MIN_COST * period.losses.seconds / period.losses.steps
     lines = filter(None, map(period.lines, samples.spread_over(reporting(period.facts))))
@@ -84,7 +84,11 @@ def _with_unseen_waits(period: Period) -> set[int]:
 
 
 def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) -> Iterator[Loss]:
-    """Compare slow workers' lines with the others'. Those that run other code are not slow machines."""
+    """Yield the time lost to the slow workers in `gaps`, with the lines on which they differ from the others.
+
+    A worker whose extra compute time is in code that the others do not run is blamed on the script, and not on its
+    machine.
+    """
     stages = {period.facts[worker].stage for worker in gaps}
     others = [rank for rank in reporting(period.facts) if rank not in gaps and period.facts[rank].stage in stages]
     usual = samples.mean(map(period.lines, samples.spread_over(others)))
@@ -110,7 +114,10 @@ def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) 
 
 
 def _at_fault(losses: Losses, cause: FindingCause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
-    """Return the workers that have this cause more than the others, with their mean excess over those per step."""
+    """Return the workers that lose significantly more time to `cause` than their peers.
+
+    Each is mapped to its mean excess in seconds per step.
+    """
     if cause is FindingCause.UNEVEN_BATCHES:
         return {}
     means = [total / losses.steps for total in losses.excess[cause]]

@@ -15,7 +15,7 @@ MIN_COST = 0.05
 
 
 class Period(NamedTuple):
-    """The measurements of some steps. `facts` is indexed by rank, and `lines` and `stacks` take one."""
+    """The measurements of a range of steps. `facts` is indexed by rank, and `lines` and `stacks` take a rank."""
 
     losses: Losses
     facts: Sequence[WorkerFacts]
@@ -27,7 +27,7 @@ class Period(NamedTuple):
 
 
 class Kind(Enum):
-    """A recognized case of a cause."""
+    """A specific kind of lost time that is recognized within a `FindingCause`."""
 
     ANOMALY_DETECTION = auto()
     COMPILING = auto()
@@ -42,7 +42,10 @@ class Kind(Enum):
 
 @dataclass(frozen=True)
 class Loss:
-    """The seconds that one cause has cost, and the lines on which they were sampled, in seconds per step."""
+    """The time lost to one cause in a period, which is unrelated to the model's loss.
+
+    `seconds` is the total, and `lines` holds the seconds per step of the lines that were sampled for it.
+    """
 
     cause: FindingCause
     seconds: float

@@ -53,7 +53,10 @@ class MemoryStatus:
     growth: Annotated[tuple[Growth, ...], bounds.Meta(max_length=8)] = ()
 
     def growing(self, on_device: bool) -> list[Growth]:
-        """Return the growth on the device or else on the host, without any part of a newer release."""
+        """Return the growing parts of GPU memory if `on_device` is set, or else of host memory.
+
+        Parts that this release does not know are left out.
+        """
         return [each for each in self.growth if each.part in PARTS and (each.part == "device") == on_device]
 
     def urgent(self) -> list[Growth]:
@@ -62,7 +65,7 @@ class MemoryStatus:
 
 
 class Reading(NamedTuple):
-    """A part's size at one time, and the room until its limit."""
+    """One measurement of a part of the memory: its size, and the bytes that are left until its limit."""
 
     seconds: float
     steps: int
@@ -76,7 +79,7 @@ def _slope(old: Reading, new: Reading) -> float:
 
 
 class _Window:
-    """The latest points at one time scale. Each is the lowest of its readings, so that peaks do not count."""
+    """A window of the latest memory readings at one time scale. Each point is a minimum, so that peaks do not count."""
 
     def __init__(self) -> None:
         self.points = deque[Reading](maxlen=POINTS)

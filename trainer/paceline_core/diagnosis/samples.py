@@ -108,7 +108,7 @@ class Samples(NamedTuple):
     is_on_device: bool = False  # The phases are the device's, while the samples are the host's.
 
     def plus(self, other: Samples, limit: int) -> Samples:
-        """Return the sum, with at most about `limit` lines and stacks. No time is lost by that."""
+        """Return the sum of two sets of samples. Beyond about `limit` lines or stacks, small entries are merged."""
         return Samples(
             self.steps + other.steps,
             self.seconds + other.seconds,
@@ -119,7 +119,7 @@ class Samples(NamedTuple):
         )
 
     def divided_lines(self) -> Lines:
-        """Divide each part of the mean step among its lines.
+        """Return each line's seconds per step, by dividing each measured part of the step in proportion to the samples.
 
         On a device, the lines get only the time for which they were sampled, and are not scaled up to the whole part.
         """
@@ -135,9 +135,10 @@ class Samples(NamedTuple):
         return divided
 
     def divided_stacks(self) -> dict[Stack, float]:
-        """Divide each phase of the mean step among its stacks.
+        """Return each stack's seconds per step, by dividing each measured phase in proportion to the samples.
 
-        While a device is busy, the host's stack does not show what it runs, so that time goes to the model or to none.
+        While a device is busy, the host's stack does not show what it runs. That time goes to the stacks inside the
+        model, or else to an empty stack.
         """
         if not (self.steps and self.phases):
             return _scaled(self.stacks, self.seconds / self.steps if self.steps else 0.0)
@@ -171,7 +172,7 @@ class WorkerSamples:
         self._subtract()
 
     def leave_out(self, work: Work) -> None:
-        """Replace an untypical step with a mean one in the totals, even if its samples have not arrived yet."""
+        """Replace an outlier step with a mean step in the totals, even if its samples have not arrived yet."""
         self._left_out = self._left_out.plus(Samples(steps=1, phases=work.phases()), self._limit)
         self._subtract()
 
@@ -246,10 +247,11 @@ def of_cause(cause: FindingCause, lines: Lines) -> Lines:
 
 
 def other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
-    """Return the time inside the step that a slower machine would not explain, because it stretches all lines alike.
+    """Return each line's time within the step that a slower machine would not explain.
 
-    Operators count only on a line that is hardly run otherwise. A CPU limit stretches lines unevenly, so under it
-    that applies to all other code, and operators never count.
+    A slower machine slows all lines by the same factor, so only the time beyond that factor counts. A line that runs
+    operators counts only if it is rare in `usual`. A CPU limit slows lines unevenly, so with `is_throttled` every line
+    must be rare in `usual`, and operators never count.
     """
     if not usual:
         return {}
@@ -271,7 +273,7 @@ def _totals(lines: Lines) -> dict[Location | None, float]:
 
 
 def _stretch(own: Mapping[Location | None, float], usual: Mapping[Location | None, float]) -> float:
-    """Return how many times as long as usual the lines take: the median over the usual time, and at least 1."""
+    """Return the factor by which the lines are slower than usual: the time-weighted median, and at least 1."""
     ratios = sorted((own.get(location, 0.0) / seconds, seconds) for location, seconds in usual.items() if seconds)
     passed = accumulate(seconds for _, seconds in ratios)
     half = sum(usual.values()) / 2
@@ -284,7 +286,7 @@ def _scaled(weights: Mapping[K, float], seconds: float) -> dict[K, float]:
 
 
 def _bounded(table: dict[K, float], limit: int, coarse: Callable[[K, Mapping[K, float]], K]) -> dict[K, float]:
-    """Merge a full table's small entries into coarser ones. The room that this leaves lets a new entry grow."""
+    """Shrink a table with over `limit` entries by merging small ones, which leaves room for new entries to grow."""
     if len(table) <= limit:
         return table
     ranked = sorted(table, key=lambda key: -table[key])

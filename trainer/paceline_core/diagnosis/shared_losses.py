@@ -1,4 +1,4 @@
-"""The losses that no particular worker causes. Each second of the account belongs to one of them at most."""
+"""Find the lost time that no particular worker causes. Each second of a step is counted for one cause at most."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -35,7 +35,10 @@ def _claim(line: Line) -> Claim | None:
 
 
 class SharedLosses:
-    """The losses of a period that all workers share. `timed` has the seconds that no single worker has caused."""
+    """The analysis of a period's lost time that all workers share.
+
+    `timed` holds, by cause, the measured seconds that no single worker is responsible for.
+    """
 
     def __init__(self, period: Period, timed: Mapping[FindingCause, float]) -> None:
         self._period = period
@@ -75,7 +78,7 @@ class SharedLosses:
         return seconds if seconds > usual or claim[1] is Kind.ANOMALY_DETECTION else 0.0
 
     def _of_clocks(self, cause: FindingCause, lines: Lines | None = None) -> Loss:
-        """Return a cause's loss as the timers measured it. After a slowdown, name only the lines that have grown."""
+        """Return the time lost to a cause, as the timers measured it. After a slowdown, keep only lines that grew."""
         slowdown = self._period.slowdowns.get(cause)
         lines = lines or {}
         grown = samples.beyond(lines, self._period.earlier) if slowdown else {}
@@ -123,7 +126,10 @@ class SharedLosses:
         ]
 
     def _with_garbage(self, losses: list[Loss]) -> list[Loss]:
-        """Add garbage collection to the loss whose main line triggers most of it, or else as a loss of its own."""
+        """Return `losses` with the garbage collection pauses included.
+
+        They are added to the entry whose main line triggers most of them, or else as a separate entry.
+        """
         pauses = self._of_clocks(
             FindingCause.GARBAGE_COLLECTION, samples.of_cause(FindingCause.GARBAGE_COLLECTION, self._mean)
         )

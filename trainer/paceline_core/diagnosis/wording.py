@@ -78,7 +78,7 @@ REASONS: tuple[Statement[Seen], ...] = (
 
 
 def finding(loss: Loss, period: Period) -> Finding:
-    """Return the finding for one of a period's losses."""
+    """Build the finding, with its evidence and advice, for one source of lost time in a period."""
     losses, facts = period.losses, period.facts
     worst = max(loss.gaps, key=loss.gaps.__getitem__, default=None)
     rank = reporting(facts)[0] if worst is None else worst
@@ -121,7 +121,7 @@ def duration(seconds: float) -> str:
 
 
 def _call(line: Line, stacks: Mapping[Stack, float]) -> str:
-    """Return the deepest function under a line that holds most of its time."""
+    """Return the deepest function called from a line that accounts for most of that line's time."""
     assert line.location is not None, "only a named line has a call"
     frame = f"{line.location.function} ({line.location.file}:{line.location.line})"
     under = {
@@ -153,7 +153,7 @@ def _of_workers(
 
 
 def _held_clock(worker: WorkerFacts, others: Sequence[int], extra: float) -> str | None:
-    """Describe what holds a GPU's clock down, if that can explain its `extra` share of compute time.
+    """Describe what throttles a GPU's clock, if that can explain the `extra` share of compute time, or return None.
 
     A healthy GPU under load is often at its power limit, so that alone is no evidence without the others' clocks.
     """

@@ -1,4 +1,4 @@
-"""Find where workers that wait in different collectives have parted, by comparing their calls of the model."""
+"""Find where workers that wait in different collectives diverged, by comparing their forward passes."""
 
 from collections.abc import Iterator, Sequence
 
@@ -10,7 +10,7 @@ SKIPPED = "skipped the backward pass of a forward pass"
 
 
 def describe(workers: Sequence[Process]) -> str:
-    """Return a clause about the latest call that only some of the workers have made, or "" if none is known."""
+    """Return a clause about the latest extra forward pass or skipped backward pass of some workers, or ""."""
     known = [each for each in workers if each.rank is not None and each.forward_calls]
     found = max(_differences(known), default=None)
     if found is None:
@@ -21,7 +21,7 @@ def describe(workers: Sequence[Process]) -> str:
 
 
 def _differences(workers: Sequence[Process]) -> Iterator[tuple[int, str, str, list[int]]]:
-    """Yield the step, the line, the kind and the ranks of each difference."""
+    """Yield (step, line, description, ranks) for each way in which some workers' forward passes differ."""
     lines = {each.rank or 0: {calls.line: calls for calls in each.forward_calls} for each in workers}
     for line in {line for own in lines.values() for line in own}:
         callers = {rank: own[line] for rank, own in lines.items() if line in own}

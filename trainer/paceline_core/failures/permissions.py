@@ -15,11 +15,11 @@ UNRELATED = re.compile(
 
 
 def is_denied(error: str) -> bool:
-    """Return True if an error says that the operating system has refused this user something."""
+    """Return True if an error's text says that the operating system denied a permission."""
     return bool(DENIED.search(error)) and not UNRELATED.search(error)
 
 
 def denial(code: int, output: str) -> str:
-    """Return the line about a permission with which a process's output ends, or ""."""
+    """Return the "permission denied" line at the end of a failed process's output, or "" if there is none."""
     lines = symptoms.error_lines(code, output, LAST_LINES) if 0 < code <= symptoms.SIGNALLED else []
     return next((line[-QUOTED:] for line in reversed(lines) if is_denied(line)), "")

@@ -22,12 +22,12 @@ def limit(step_seconds: float, timeout: float, chosen: float | None = None) -> f
 
 
 def notice(timeout: float) -> float:
-    """Return the latest time at which a stall is reported, given the timeout that ends it."""
+    """Return the idle seconds by which a stall must be reported, so that the report precedes `timeout`."""
     return max(timeout / 2, timeout - NOTICE_SECONDS)
 
 
 def hint(stall_timeout: float | None) -> str:
-    """Return the sentence that says whether a stall is ended."""
+    """Return a sentence that says when a stalled job is restarted, or how to turn that on."""
     if stall_timeout is None:
         return "To restart a job that hangs, set runPolicy.stallTimeoutSeconds"
     return f"The job is restarted once it has stood still for {words(Limit(stall_timeout, STALL))}"

@@ -36,7 +36,7 @@ class Collective(NamedTuple):
 
 
 class ForwardCalls(NamedTuple):
-    """The calls that one line has made of a model whose passes communicate, such as a DDP model."""
+    """The counts of one line's calls of a model whose passes run collectives, such as a DDP model."""
 
     line: bounds.Text
     calls: bounds.Count
@@ -57,7 +57,7 @@ class Traffic:
 
 @dataclass(frozen=True)
 class Idle:
-    """The position of a worker that makes no progress."""
+    """The state of a worker that makes no progress: for how long, at which line, and in which call."""
 
     seconds: float
     waiting: bool | None = None  # It waits for other workers. None means unknown.
@@ -68,7 +68,7 @@ class Idle:
 
 
 class DeviceMemory(NamedTuple):
-    """The bytes of torch's allocator when it could not serve a request. `reserved` includes `in_use`."""
+    """The GPU memory figures in an out-of-memory error of torch, in bytes. `reserved` includes `in_use`."""
 
     asked: bounds.LongCount
     in_use: bounds.LongCount
@@ -79,7 +79,7 @@ class DeviceMemory(NamedTuple):
 
 @dataclass(frozen=True)
 class ProcessEnd:
-    """The end of a process."""
+    """The record of how one process exited: its exit code, its exception, and what is known about the cause."""
 
     code: int | None = None  # Negative for a signal, and None if it is not known.
     error: bounds.Text = ""  # The type of its exception.

@@ -52,7 +52,7 @@ class InjectPaceline(StrEnum):
 class Injection:
     """The runtime image from which pods copy Paceline, and the Python that runs the copy.
 
-    If it `is_optional`, and the pods cannot start with it, they try the Paceline that their own image may have.
+    If `is_optional` is set and the pods cannot start with the copy, they fall back to the Paceline in their own image.
     """
 
     image: str
@@ -73,13 +73,16 @@ class Injection:
 
     @classmethod
     def from_status(cls, value: Mapping[str, Any]) -> Self:
-        """Read what `to_status` wrote."""
+        """Parse an injection from a training's status, as written by `to_status`."""
         secrets = tuple(value["imagePullSecrets"])
         return cls(value["image"], value["imagePullPolicy"], secrets, value["python"], value.get("optional", False))
 
 
 def start(python: str | None) -> Sequence[str]:
-    """Return a command's words before a module's name. With `python`, they run the copy, and otherwise the image's."""
+    """Return the start of a command that runs a Paceline module, up to the module's name.
+
+    With `python`, the command runs the injected copy. With None, it runs the Paceline that is installed in the image.
+    """
     return BUILT_IN if python is None else (python, START)
 
 
@@ -89,13 +92,13 @@ def program(module: str, python: str | None = None) -> list[str]:
 
 
 def python_of(container: Mapping[str, Any]) -> str | None:
-    """Return the Python that runs the copy in a container, or None if the container does not run the copy."""
+    """Return the Python with which a container runs the injected Paceline, or None if it does not run that."""
     command = list(container.get("command") or ())
     return str(command[0]) if command[1:2] == [START] else None
 
 
 def added_to(pod: Mapping[str, Any], main: str, injection: Injection) -> Object:
-    """Return a pod's spec with the copy. `main` names the container that mounts it."""
+    """Return a pod spec with the init container and volume that inject Paceline into the container `main`."""
     mount = {"name": NAME, "mountPath": FOLDER}
 
     def mounting(container: Mapping[str, Any]) -> Object:
@@ -140,7 +143,7 @@ def with_pull_secrets(pod: Mapping[str, Any], names: Sequence[str]) -> Object:
 
 
 def init_resources(main: Mapping[str, Any]) -> Object:
-    """Return the resources for an init container: those of the main one, which keeps the pod's total and QoS class.
+    """Return the resources for an init container: the main container's, so that the QoS class does not change.
 
     The kubelet may pin an init container with whole CPUs to a NUMA node, and then keeps the main container there, even
     if its GPU is on another. It never pins a fraction, so the init container gets one millicore less.

@@ -1,4 +1,4 @@
-"""What a training can recover from, and how long its workers get to exit. Local runs and clusters share these."""
+"""Decide which failures a training can recover from, and how long workers get to exit, locally and in a cluster."""
 
 from collections.abc import Callable
 
@@ -9,7 +9,10 @@ from paceline_core.spec import TrainingSpec
 def replaces_worker_alone(
     spec: TrainingSpec, *, servers_continue: bool, peer_runs: Callable[[], bool], has_snapshot: Callable[[], bool]
 ) -> bool:
-    """Return True to replace only the lost worker. The queries can be slow, so they are made only if needed."""
+    """Return True if only the lost worker is replaced, and False if the whole training must restart.
+
+    `peer_runs` and `has_snapshot` can be slow, so they are called only if needed.
+    """
     if not spec.replaces_alone or not servers_continue:
         return False
     knobs = spec.knobs
@@ -19,15 +22,19 @@ def replaces_worker_alone(
 
 
 def kills_stopped(spec: TrainingSpec, *, is_worker: bool, is_unmodified: bool, restarts: int = 0) -> bool:
-    """Return True to kill a process that stays stopped (SIGSTOP), because the training then continues or resumes.
+    """Return True if a process that stays stopped (SIGSTOP) should be killed, because the training can recover.
 
-    An unmodified script keeps its own checkpoints. `restarts` are those that have counted, as far as they are known.
+    An unmodified script is assumed to keep its own checkpoints. `restarts` is the number of restarts that have counted
+    against the backoff limit, as far as the caller knows.
     """
     is_replaced = spec.replaces_alone if is_worker else spec.replaces_coordinator
     return restarts < spec.run_policy.backoff_limit and (is_replaced or is_unmodified or spec.checkpoint is not None)
 
 
 def worker_grace(spec: TrainingSpec, timeouts: Timeouts, *, may_save: bool) -> float:
-    """Return a worker's seconds from SIGTERM to SIGKILL. One that cannot save may be blocked on a peer that is dead."""
+    """Return the seconds between a worker's SIGTERM and its SIGKILL.
+
+    A worker that cannot save a checkpoint gets less time, because it may be blocked on a dead peer.
+    """
     grace = spec.workers.template.spec.grace_seconds
     return grace if may_save else min(grace, timeouts.worker_exit)

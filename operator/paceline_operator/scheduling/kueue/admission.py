@@ -23,7 +23,7 @@ MISSING_QUEUE = re.compile(r"(Local|Cluster)Queue \S+ doesn't exist")  # In Kueu
 
 
 class Step(Enum):
-    """A change to whether the Workload exists."""
+    """An action on a training's Workload: create it or delete it."""
 
     CREATE = auto()
     DELETE = auto()

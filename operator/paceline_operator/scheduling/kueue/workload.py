@@ -30,32 +30,32 @@ class Workload:
 
     @property
     def queue(self) -> str:
-        """Return the name of its LocalQueue."""
+        """Return the name of the Workload's LocalQueue."""
         return str(self.item["spec"].get("queueName", ""))
 
     @property
     def digest(self) -> str | None:
-        """Return the digest of what it was built from."""
+        """Return the digest of the inputs from which the Workload was built, or None."""
         value: str | None = self.item["metadata"].get("annotations", {}).get(DIGEST)
         return value
 
     @property
     def is_deleted(self) -> bool:
-        """Return True if only a finalizer keeps it."""
+        """Return True if the Workload is being deleted, and remains only because of a finalizer."""
         return "deletionTimestamp" in self.item["metadata"]
 
     @property
     def is_active(self) -> bool:
-        """Return False if Kueue will not admit it again, as after its time limit."""
+        """Return False if the Workload is deactivated, as after its time limit, so that Kueue will not admit it."""
         return self.item["spec"].get("active") is not False
 
     @property
     def workers(self) -> int:
-        """Return the number of worker pods that it asks for."""
+        """Return the number of worker pods that the Workload requests."""
         return sum(pod_set["count"] for pod_set in self.item["spec"]["podSets"] if pod_set["name"] == Role.WORKER)
 
     def holds(self, condition: str) -> bool:
-        """Return True if this condition is true."""
+        """Return True if the Workload's condition of this type has the status True."""
         return self._condition(condition).get("status") == "True"
 
     def why(self, condition: str) -> Trouble:
@@ -112,7 +112,7 @@ class Workload:
         return self._with(PODS_READY, False, WAIT_FOR_RECOVERY if was_ready else WAIT_FOR_START, NOT_READY, now)
 
     def released(self, now: float) -> "Workload":
-        """Return an evicted Workload without its admission. Until it is stored, whoever preempted it waits."""
+        """Return an evicted Workload with its admission removed. A preempting Workload waits until that is stored."""
         eviction = self.why(EVICTED)
         status = {name: value for name, value in self._status.items() if name != "admission"}
         if self.holds(ADMITTED):  # Kueue limits this sum to the Workload's maximumExecutionTimeSeconds.

@@ -37,7 +37,7 @@ NOT_INSTALLED = (
 
 @dataclass(frozen=True)
 class Queueing:
-    """One training's standing with Kueue. The default is that of a training without a queue."""
+    """One training's state in Kueue. The defaults describe a training without a queue."""
 
     request: Request | None = None  # None also if the Workload could not be read.
     workload: Workload | None = None
@@ -65,7 +65,10 @@ class Workloads:
         self._changed.discard(key)
 
     async def observe(self, training: Object, subject: Subject, observed: Observed) -> Queueing:
-        """Return the training's standing. One that started without a queue keeps running without it."""
+        """Read the training's Workload, and return its state in Kueue.
+
+        A training that started without a queue keeps running without one.
+        """
         training_labels = training["metadata"].get("labels", {})
         queue = training_labels.get(QUEUE_LABEL) or None
         waiting = admission.is_waiting(observed)

@@ -43,7 +43,10 @@ def optional(name: str, consequence: str) -> Any:
 
 
 def recent(name: str, consequence: str) -> Any:
-    """Return an object that older supported releases lack, or None. Warn only if a newer release has dropped it."""
+    """Look up an API that only recent torch releases have, and return it or None.
+
+    A missing one gets a warning only if this torch is newer than the tested releases.
+    """
     return optional(name, consequence) if is_newer_than_tested() else find(name)
 
 
@@ -65,7 +68,8 @@ def is_newer_than_tested() -> bool:
 def warn_missing(name: str, consequence: str) -> None:
     """Warn, once per process, that this torch lacks an API.
 
-    A script that is only measured may use an old torch. What that lacks is no surprise, and docs/versions.md lists it.
+    A script that is only measured may use an old torch. Its missing APIs are expected, and docs/versions.md lists them,
+    so they are logged only at the debug level.
     """
     is_expected = versions.is_too_old(torch.__version__) and "PACELINE_ROLE" not in os.environ
     log.log(logging.DEBUG if is_expected else logging.WARNING, "%s, so %s", _missing(name), consequence)

@@ -188,9 +188,10 @@ def leaves_tf32_unused(device: torch.device) -> bool:
 
 
 class Readback:
-    """A small tensor's value on its way to the host.
+    """An asynchronous copy of a small tensor to the host.
 
-    Reading a device tensor waits for all work that was queued until then. This waits only for the work before it.
+    Reading a device tensor directly waits for all work that is queued at that time. `wait` waits only for the work that
+    was queued before the copy.
     """
 
     def __init__(self, tensor: torch.Tensor) -> None:

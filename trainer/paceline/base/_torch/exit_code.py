@@ -78,7 +78,7 @@ def _starts_process(frame: FrameType) -> bool:
 
 
 def _ended_everything(error: SystemExit) -> bool:
-    """Return True if no frame caught the error: all enclosing frames were left without a return."""
+    """Return True if a SystemExit reached the top of the stack, so that no enclosing frame caught it and returned."""
     assert error.__traceback__ is not None, "it was raised"
     frame: FrameType | None = error.__traceback__.tb_frame
     while frame is not None and not _starts_process(frame):

@@ -28,9 +28,10 @@ SET_EVAL_FRAME = "torch._C:_dynamo.eval_frame.set_eval_frame"
 
 
 class Hooks(OrderedDict[int, Any]):
-    """A module's hooks. A deep copy or pickle is a plain OrderedDict without the keys in `own`.
+    """A module's dict of hooks, which hides Paceline's own hooks, whose keys are in `own`.
 
-    The length leaves those out too, because torch.cuda.make_graphed_callables refuses a module that has hooks:
+    A deep copy or pickle is a plain OrderedDict without them. The length leaves them out too, because
+    torch.cuda.make_graphed_callables refuses a module that has hooks:
     https://github.com/pytorch/pytorch/blob/main/torch/cuda/graphs.py
     """
 
@@ -45,7 +46,7 @@ class Hooks(OrderedDict[int, Any]):
         return len(self.keys()) > 0
 
     def copy(self) -> Any:
-        """Return all hooks, for a script that sets them aside and puts them back."""
+        """Return a copy that includes Paceline's hooks, for a script that saves the hooks and restores them later."""
         copied = Hooks(self)
         copied.own = self.own
         return copied
@@ -102,7 +103,7 @@ def skip_frames(function: Hook, recursively: bool = True) -> None:
 
 
 def outside_compiler(function: Hook) -> Hook:
-    """Return a function that runs with the compiler turned off, if `skip_frames` cannot do that in this torch."""
+    """Wrap a function to run with torch.compile turned off. Only an old torch needs that; see `skip_frames`."""
     if not _skips_single_frames():
         return function
     set_eval_frame = compat.find(SET_EVAL_FRAME)
@@ -135,7 +136,7 @@ def _skip_code(code: CodeType, recursively: bool) -> None:
 
 @cache
 def _hide_from_torchscript() -> None:
-    """Make torch.jit.script leave these hooks out. It compiles all that a module has, and offers no way to skip one."""
+    """Patch torch.jit.script to ignore Paceline's hooks. It would otherwise try to compile every hook of a module."""
     original = compat.optional(SCRIPT_MODULE, "torch.jit.script may fail on a model that is measured")
     if original is None:
         return

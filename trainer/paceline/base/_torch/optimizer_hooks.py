@@ -61,7 +61,7 @@ def _outermost(hook: StepHook, owner: Optimizer | None) -> StepHook:
 
 
 def _needs_one_graph() -> bool:
-    """Return True if the compiler, which calls this while it traces, may not break the graph."""
+    """Return True if torch.compile, which is tracing the caller, may not break the graph, as with fullgraph=True."""
     loss = "compiled optimizer steps are not measured"
     try:
         tracer = compat.optional(TRACER, loss)()

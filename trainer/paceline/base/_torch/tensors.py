@@ -49,7 +49,7 @@ def norm_each(tensors: Sequence[torch.Tensor], dtype: torch.dtype | None) -> lis
 
 
 def storage_users(tensor: torch.Tensor) -> int | None:
-    """Return a count that is one higher for each tensor that shares this one's memory, or None if torch has none."""
+    """Return the reference count of a tensor's storage, or None if this torch does not expose it."""
     count = compat.optional("torch._C:_storage_Use_Count", "gradients are not kept in the all-reduce's buffers")
     return None if count is None else int(count(tensor.untyped_storage()._cdata))
 

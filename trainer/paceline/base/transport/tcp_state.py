@@ -29,7 +29,9 @@ def unsent(connection: socket.socket) -> int:
 
 
 def unanswered_seconds(connection: socket.socket) -> float:
-    """Return the time since the peer's last packet if it has since ignored several, and else 0. Raises OSError.
+    """Return the seconds since the peer last answered, if it has ignored several packets since, or else 0.
+
+    Raises OSError.
 
     A peer that reads nothing answers each probe of its full window, even though those become rare.
     """

@@ -1,4 +1,4 @@
-"""Read a thread's stack cheaply, and say of each frame whose code it is, what it calls and which loops it is in."""
+"""Read a thread's stack cheaply. Each frame is annotated with its code's owner, its callee and its enclosing loops."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ class Owner(Enum):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Site:
-    """One instruction. `file` is relative to the working directory or to the folder of packages, if it is in one."""
+    """The bytecode instruction that one stack frame is executing.
+
+    `file` is relative to the working directory or to site-packages, if it is inside one of them.
+    """
 
     owner: Owner
     module: str
@@ -132,7 +135,7 @@ class StackReader:
 
 
 def _main_program() -> tuple[bool, str | None]:
-    """Return whether `__main__` is only the stub of an installed command, and the package of the program that runs."""
+    """Return whether `__main__` is only a console-script wrapper, and the name of the running program's package."""
     main = vars(sys.modules["__main__"])
     functions = [value for value in list(main.values()) if isinstance(value, FunctionType)]
     is_command = Path(main.get("__file__") or "").parent.name == "bin" and not Path(main["__file__"]).suffix
@@ -153,7 +156,10 @@ def _loops(code: CodeType, offset: int) -> tuple[Loop, ...]:
 
 
 def _callee(code: CodeType, offset: int, scope: dict[str, Any]) -> str:
-    """Name what an instruction calls, such as `time.sleep`. A native function has no frame that would tell."""
+    """Return the name of the function that an instruction calls, such as `time.sleep`, or "".
+
+    The bytecode is decoded because a native function has no stack frame.
+    """
     instructions = [each for each in _instructions(code) if each.offset <= offset]
     if not instructions or "CALL" not in instructions[-1].opname:
         return ""
@@ -173,7 +179,7 @@ def _callee(code: CodeType, offset: int, scope: dict[str, Any]) -> str:
 
 
 def _loading_function(instructions: list[dis.Instruction]) -> list[dis.Instruction]:
-    """Return the instructions that load the function which the last one calls, without those of its arguments."""
+    """Return the instructions that load the function called by the last instruction, without its arguments."""
     if sys.version_info >= (3, 11):  # They start at the same place in the source as the call.
         starts = [each.positions and (each.positions.lineno, each.positions.col_offset) for each in instructions]
         return [each for index, each in enumerate(instructions) if starts[index] == starts[-1]]

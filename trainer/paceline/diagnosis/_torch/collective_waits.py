@@ -54,14 +54,14 @@ def observe(begin: Callable[[], bool | None], end: Callable[..., None]) -> None:
 
 @fail_safe("waits of streams")
 def observe_streams(stream_class: Any, begin: Callable[[Any], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin` with a stream before it is made to wait for another, and `end` after it if that returned True."""
+    """Call `begin(stream)` before each `wait_event` of a stream, and `end` after it if `begin` returned True."""
     with suppress(TypeError):  # The class of another vendor may be closed to changes.
         stream_class.wait_event = _observed(stream_class.wait_event, lambda arguments: begin(arguments[0]), end)
 
 
 @fail_safe("synchronous collectives")
 def observe_synchronous(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin` and `end` in the same way around synchronous collectives.
+    """Call `begin` before each synchronous collective, and `end` after it if `begin` returned True.
 
     On a device, those run in the current stream, and return nothing to wait for.
     """
@@ -106,7 +106,7 @@ def _observed(
 
 @fail_safe("the number of collectives")
 def operation_count() -> int | None:
-    """Return the number of operations that all process groups have issued, or None if one of them does not say."""
+    """Return the number of operations that all process groups have issued, or None if a group does not count them."""
     if all(compat.optional(name, UNCOUNTED) is not None for name in (f"{GROUPS}.pg_map", COLLECTIVE_COUNT)):
         with suppress(AttributeError, RuntimeError):
             return sum(int(group._get_sequence_number_for_group()) for group in groups())

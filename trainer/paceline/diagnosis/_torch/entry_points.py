@@ -87,7 +87,7 @@ def observe_backward(begin: Begin) -> None:
 
 
 def loader_pids(iterator: Any) -> tuple[int, ...]:
-    """Return the process IDs of a DataLoader's iterator, from `ITERATOR_RESET` on."""
+    """Return the PIDs of a DataLoader iterator's worker processes, which exist once `ITERATOR_RESET` is called."""
     if isinstance(iterator, compat.find(PARALLEL_ITERATOR) or ()):
         workers = compat.attribute(iterator, "_workers", "a DataLoader's processes are not measured", ())
     else:

@@ -99,7 +99,10 @@ def line_at(code: CodeType, offset: int) -> int:
 
 
 def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
-    """Return the innermost line of the user's code, or else of any, and the name of what it waits in."""
+    """Return the innermost `file:line` of the user's code, and the name of the call that the thread waits in.
+
+    Without a frame of the user's, the innermost frame is used. Either result is "" if it is unknown.
+    """
     own = next((index for index, (file, _, _) in enumerate(frames) if is_users(file)), None)
     below = frames[:own]
     calls = [CALLS[function] for _, _, function in frames if function == AWAITS_BATCH]
@@ -118,7 +121,10 @@ def calling_line() -> str:
 
 
 def arguments_of(thread: int, function: str, names: Sequence[str]) -> list[object]:
-    """Return these variables of the innermost call of a function in which a thread is blocked, or none if it is not."""
+    """Return the local variables `names` from a thread's innermost call of the collective `function`.
+
+    Return an empty list if the thread is not in such a call.
+    """
     innermost = map(methodcaller("get", thread), map(CALL, [sys._current_frames]))
     frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
     for frame in _list_atomically(frames):

@@ -114,7 +114,7 @@ class Diagnosis:
         return named
 
     def _worst(self, findings: Sequence[Finding], before: int | None) -> tuple[int, Finding] | None:
-        """Return the straggler and its finding. Among equally slow workers, the one named `before` stays."""
+        """Return the straggler and its finding, or None. The previous one, `before`, stays if it is about as slow."""
         finding = next((finding for finding in findings if finding.workers), None) if self._waits_for_all else None
         if finding is None or finding.worst is None:
             return None

@@ -23,7 +23,7 @@ UPDATES_IN_A_ROUND = 16  # Of all workers' reports. Judging them may visit every
 
 
 class TrainingHealth:
-    """The health of one training. Its owner's lock covers it."""
+    """The health checks of one training, and their current warnings. The caller must hold its own lock."""
 
     def __init__(self, world_size: int, instruments: metrics.Instruments) -> None:
         self.same_loss = SameLoss(world_size)
@@ -68,7 +68,7 @@ class TrainingHealth:
             self._update()
 
     def end(self) -> None:
-        """Judge the last steps too, because no worker will report more."""
+        """Update the warnings a last time, once no worker will report any more steps."""
         for worker in range(self._world_size):
             self._learning.end(worker)
         self._update()

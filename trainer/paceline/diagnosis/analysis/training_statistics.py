@@ -45,7 +45,7 @@ class History(Protocol):
 
 
 class TrainingStatistics:
-    """The measurements of one training. They decide nothing.
+    """The measurements of one training. They are only reported, and never change how the training runs.
 
     The thread that orders an update records it, each report connection's thread records that worker's steps, and HTTP
     threads call `status`. One lock covers all of it; `version`, `updated` and `stepped` may be read without.
@@ -89,7 +89,11 @@ class TrainingStatistics:
         return max(0, self.version - self._skipped_in_version)
 
     def absent(self, workers: Set[int]) -> None:
-        """Record the disconnected workers. One that all others wait for costs their time, and is not counted absent."""
+        """Record which workers are disconnected, for the goodput.
+
+        If updates wait for all workers, only those that the others continue without are counted, because the rest shows
+        as waiting time.
+        """
         with self._lock:
             counted = workers & self._roster.left_out if self._knobs.waits_for_all else workers
             self._time.absence.are_away(len(counted), time.monotonic())
@@ -291,7 +295,7 @@ class TrainingStatistics:
         self._account(now)
 
     def _account(self, now: float) -> None:
-        """Attribute the elapsed time and have the findings exported, at most once a second."""
+        """Update the goodput, the history and the periodic metrics, at most once a second."""
         self.updated = now
         if now - self._time.accounted < ACCOUNT_SECONDS * max(1.0, len(self.workers) / ACCOUNT_WORKERS):
             return
@@ -304,7 +308,10 @@ class TrainingStatistics:
         self._export_due = True
 
     def _copy(self, worker: int, lag: float) -> tuple[WorkerStatus, WorkerStatistics]:
-        """Return the fields of a worker's entry that need the lock, and its statistics. `lag` is all workers' total."""
+        """Return a worker's partly filled /status entry, and a copy of its statistics.
+
+        Call this under the lock. `lag` is the total lag of all workers.
+        """
         lags = self.lags.recent
         entry = WorkerStatus(
             worker=worker,

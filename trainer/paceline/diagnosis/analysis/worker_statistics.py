@@ -69,7 +69,8 @@ class RecentSteps:
         return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=False)} if self._steps else {}
 
     def fill(self, entry: WorkerStatus) -> None:
-        """Set the means of MORE in a worker's entry. A count of 0 means that it was not measured."""
+        """Set the time between steps, garbage collection time, input size and throughput in a worker's /status entry.
+        """
         if not self._steps:
             return
         between, paused, size, samples = (max(0.0, total) / len(self) for total in self._sums[-len(MORE) :])
@@ -88,7 +89,7 @@ class RecentSteps:
         return statistics.median(s[1] for s in self._steps) if self._steps else None
 
     def split(self) -> list[tuple[float, float]]:
-        """Return each step's seconds of independent work, and its remaining seconds."""
+        """Return each recent step's time as a pair: the seconds of independent work, and the remaining seconds."""
         return [advice.split(wall, dict(zip(PHASES, phases, strict=False))) for wall, _, *phases in self._steps]
 
     def latency_mean_and_max(self) -> tuple[float, float]:

@@ -42,7 +42,7 @@ NO_RANK = (
 
 
 class Analysis:
-    """The follower of one observer's attempts."""
+    """The analysis of one observer's job, which follows it from attempt to attempt."""
 
     def __init__(self, settings: Settings) -> None:
         self.metrics = Instruments((), {}, DETAILED)  # Those of the current attempt are registered in it.
@@ -144,7 +144,7 @@ class Analysis:
         }
 
     def _follow_start(self, now: float, is_ending: bool) -> None:
-        """Read where the processes that do not train yet are, and log a note if the start takes long."""
+        """Read the positions of the processes that are not training yet, and log a note if the start takes long."""
         attempt = self._attempt
         training = {} if attempt is None or attempt.is_over else attempt.observers
         if attempt is not None and len(training) >= attempt.world_size:
@@ -216,7 +216,7 @@ def main() -> None:
 
 
 def _follow(analysis: Analysis) -> None:
-    """Poll until the exit code arrives. An error of a shared file system may pass."""
+    """Poll until the exit code arrives. An OSError is retried, because a shared file system may recover."""
     pause = 0.0
     errors = set[int | None]()
     while not select.select([sys.stdin], [], [], pause)[0]:

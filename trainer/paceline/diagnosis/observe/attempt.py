@@ -1,4 +1,7 @@
-"""One observer's work on one attempt. Each exports its own ranks' metrics, and that of the lowest rank analyzes all."""
+"""One observer's analysis of one attempt of an observed job.
+
+Each observer exports the metrics of its own ranks. The observer of the lowest rank also analyzes all ranks' logs.
+"""
 
 import shlex
 import shutil
@@ -37,7 +40,7 @@ NO_STEP = "no step of a torch.optim optimizer was seen for the DDP model's own p
 
 
 def say(text: str) -> None:
-    """Print a message beside the job's own output."""
+    """Print a message with the prefix `paceline:`, between the job's own output."""
     standard_streams.say(f"paceline: {printable(text, LONGEST)}")
 
 
@@ -85,9 +88,10 @@ class Attempt:
         self._warnings: list[str] = []
 
     def has_ended(self, commands: Mapping[str, CommandEnd]) -> bool:
-        """Return True if the outcome needs no further record.
+        """Return True if the outcome can be decided without waiting for more records.
 
-        For a failed rank, that includes the end of its command, which shows whether the launcher stopped it.
+        For a rank that has not succeeded, its command must have exited, which shows whether the launcher stopped the
+        rank.
         """
         if self.job is None:
             return True
@@ -95,7 +99,7 @@ class Attempt:
         return all(self.observers[rank] in commands for rank in self._readers.keys() - finished)
 
     def conclude(self, commands: Mapping[str, CommandEnd], starting: Sequence[Starting] = ()) -> Conclusion:
-        """Return the outcome and its explanation, as far as this observer knows the ranks."""
+        """Return the attempt's outcome and its explanation, from the ranks that this observer knows about."""
         if self.job is None:
             return outcome.conclude({}, self.observers, commands, None, starting)
         return self.job.conclude(time.monotonic(), self.observers, commands, starting)
@@ -158,7 +162,7 @@ class Attempt:
         self._publisher.publish(self._files(job, job.status(is_finished=False)))
 
     def finish(self, conclusion: Conclusion, exit_code: int | None) -> Result | None:
-        """Write and return the result, if this observer analyzes."""
+        """Write the result to the run folder and return it. Return None unless this is the analyzing observer."""
         if (job := self.job) is None:
             return None
         for reader in self._readers.values():
@@ -184,7 +188,7 @@ class Attempt:
             shutil.rmtree(self._folder / (ANALYSIS + self._settings.observer), ignore_errors=True)
 
     def _choose(self, logs: Mapping[LogName, int]) -> dict[int, LogName]:
-        """Return one log for each rank. This observer's own come before those of another job in the same folder."""
+        """Choose one log for each rank. This observer's logs are preferred to another job's in the same folder."""
         if self.may_grow:
             return {name.rank: name for name in logs if name.observer == self._settings.observer}
         ordered = sorted(logs, key=lambda name: (name.observer == self._settings.observer, name))

@@ -36,7 +36,10 @@ class _File(NamedTuple):
 
 
 class StartFiles:
-    """A reader of a run folder's start files. `observer` is its own."""
+    """A reader of the files in which starting processes record their position.
+
+    `observer` names the caller's observer.
+    """
 
     def __init__(self, folder: Path, observer: str) -> None:
         self._folder = folder / FOLDER
@@ -59,7 +62,8 @@ class StartFiles:
         return [*(record for rank, record in blocked.items() if rank is not None), *fresh]
 
     def leads(self) -> bool:
-        """Return True if this observer reports on the start, which the one with the lowest rank does."""
+        """Return True if this observer should report on the start, because it has the lowest rank or no rank is known.
+        """
         ranks = [
             (file.record.rank, name)
             for name, file in self._files.items()
@@ -84,13 +88,16 @@ class StartFiles:
 
 
 def of_ranks(records: Sequence[StartRecord]) -> dict[int, StartRecord]:
-    """Return one record for each rank. Its helper processes inherit its variables, but join no process group."""
+    """Return one record for each rank, preferring a process that has called init_process_group.
+
+    A rank's helper processes inherit its environment variables, and so report the same rank.
+    """
     ordered = sorted(records, key=lambda record: record.stage != Stage.ALONE)
     return {record.rank: record for record in ordered if record.rank is not None}
 
 
 def evidence(records: Sequence[StartRecord]) -> list[Starting]:
-    """Return the processes as the sentences need them."""
+    """Convert the records for `failures.starts`, leaving out the ranks' helper processes."""
     chosen = of_ranks(records)
     kept = (each for each in records if each.rank is None or each.stage != Stage.ALONE or chosen[each.rank] is each)
     return [_starting(record) for record in kept]
@@ -102,7 +109,7 @@ def _starting(record: StartRecord) -> Starting:
 
 
 class StartNotes:
-    """The notes about one start. `note` is the current one, or None while the start looks ordinary."""
+    """The reporter of one job's slow start. `note` describes the start, or is None while it looks normal."""
 
     def __init__(self, stall_seconds: float, now: float) -> None:
         self.note: str | None = None
@@ -113,7 +120,10 @@ class StartNotes:
         self._logged: tuple[str | None, bool] = (None, False)
 
     def update(self, records: Sequence[StartRecord], now: float, training: Collection[int] = ()) -> str | None:
-        """Return the text to log if there is news. It has the stacks once the stall limit has passed."""
+        """Update `note`, and return the text to log if it has changed, or else None.
+
+        The text includes the ranks' stacks once the stall limit has passed.
+        """
         self._has_seen_process |= bool(records)
         ranks = of_ranks(records)
         watched = list(ranks.values()) or [each for each in records if each.stage != Stage.LAUNCHER]

@@ -1,4 +1,4 @@
-"""Read the rank that a launcher has given a process, before that has joined a process group."""
+"""Read a process's rank from its launcher's environment variables, before it has joined a process group."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ def of_process(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
 
 
 def number(text: str | None) -> int | None:
-    """Return a variable's value as a count, or None if it is none."""
+    """Parse an environment variable's value as a non-negative integer, or return None if it is not one."""
     return int(text) if text and text.isdecimal() else None

@@ -97,12 +97,15 @@ def list_logs(attempt: Path) -> tuple[dict[LogName, int], list[str]]:
 
 
 def claim(attempt: Path, rank: int, observer: str) -> Path:
-    """Return the link with which a process without a group takes a rank."""
+    """Return the path of the symbolic link with which a process without a process group claims a rank."""
     return attempt / f".process-{rank}.{observer}"
 
 
 def join_others(folder: Path, observer: str) -> tuple[int, LogName]:
-    """Return the previous attempt and the log's name for a process without a group. Raises OSError."""
+    """Claim a rank for a process without a process group, in the running attempt or in a new one.
+
+    Return the number of the attempt before that one, and the name for the process's log. Raises OSError.
+    """
     (folder / ATTEMPTS).mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
     number = max(attempts(folder), default=1)
     while True:

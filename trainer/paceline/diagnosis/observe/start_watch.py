@@ -35,7 +35,10 @@ log = logging.getLogger("paceline")
 
 
 class StartWatch:
-    """The watch of one process. `others_train` returns True once any rank of the job has begun its log."""
+    """A thread that records where one process is until it starts training.
+
+    `others_train` returns True once any rank of the job has begun its log.
+    """
 
     def __init__(self, settings: Settings, node: str, others_train: Callable[[], bool]) -> None:
         self._file = Path(settings.folder, FOLDER, f"{settings.observer}.{os.getpid()}.json")
@@ -53,7 +56,7 @@ class StartWatch:
         self._thread.start()
 
     def stop(self, seconds: float = 0.0) -> None:
-        """End the watch and remove its file, for which the caller waits at most this long."""
+        """Stop the thread, which removes the process's start file, and wait up to `seconds` for that."""
         if os.getpid() == self._process:  # A fork has no such thread.
             self._is_over.set()
             self._thread.join(seconds)
@@ -80,7 +83,7 @@ class StartWatch:
                 self._file.unlink()
 
     def _read(self) -> StartRecord | None:
-        """Return the main thread's position, or None if the script has ended, so that the last one stays."""
+        """Return the main thread's position. Return None once the script has ended, so the file keeps the last one."""
         threads = thread_stacks.of_all_threads()
         frames = threads.get(self._watched, [])
         if not frames or not threading.main_thread().is_alive():

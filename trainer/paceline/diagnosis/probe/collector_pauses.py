@@ -56,7 +56,7 @@ class CollectorPauses:
             self._record_event(now)
 
     def while_idle(self, queued: Step, ran: Step, pauses: Sequence[Pause]) -> Sequence[Pause]:
-        """Return the parts of a finished step's pauses in which its device had run out of work.
+        """Return the parts of a step's garbage collection pauses during which the device had no work.
 
         Without an event of its own, a pause counts from when the device reached the phase that the host was in.
         """

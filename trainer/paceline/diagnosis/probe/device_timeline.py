@@ -22,7 +22,10 @@ MAX_WAITS = 256  # The host cannot queue more steps than this ahead of the devic
 
 
 class Stamp(NamedTuple):
-    """The moment `before` seconds ahead of an event, which was recorded at the time.perf_counter value `recorded`."""
+    """A point on the device's timeline, `before` seconds before `event`.
+
+    `recorded` is when the host queued the event, from time.perf_counter.
+    """
 
     event: Any
     recorded: float
@@ -56,7 +59,7 @@ class DeviceTimeline:
         return None
 
     def stamp(self, before: float = 0.0) -> Stamp:
-        """Mark the moment `before` seconds ahead of the point that the device's stream has been given work up to."""
+        """Record an event in the device's stream, and return a stamp for the moment `before` seconds before it."""
         if not devices.is_capturing(self._device):
             self._last = Stamp(devices.record_event(self._device, timing=True), time.perf_counter())
         return Stamp(self._last.event, self._last.recorded, before)

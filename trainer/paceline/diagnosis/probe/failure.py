@@ -48,7 +48,7 @@ def describe(error: BaseException) -> dict[str, str | bool]:
 
 
 def end_of(error: BaseException) -> ProcessEnd:
-    """Return the end of a process that dies of this error, without the error's text, which can hold secrets."""
+    """Return the `ProcessEnd` of a process that dies of this error. It omits the text, which can hold secrets."""
     error = _behind(error)
     frames = exit_code.calls_of(error)
     if isinstance(error, SyntaxError) and error.filename and error.lineno:
@@ -96,7 +96,7 @@ def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> Non
 
 
 def write_results(outcome: str, path: str | None) -> None:
-    """Add what became of a succeeded pod's results to the start of its termination message."""
+    """Add the outcome of saving a succeeded pod's results, such as saved or lost, to its termination message."""
     if path is None:
         return
     try:
@@ -138,7 +138,10 @@ def write_fields(fields: Mapping[str, Any], path: str) -> None:
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Return what `write` or `write_exit` has recorded. Only the first has a `kind`. Any other file has no fields."""
+    """Read a failure file, and return its fields, or {} if it is missing or invalid.
+
+    A record from `write` has a `kind`. One from `write_exit` has only the line and the step.
+    """
     try:
         record = json.loads(path.read_text())
         fields = {"kind": str, "message": str, "traceback": str, "victim": bool}
@@ -149,12 +152,12 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def _is_own(end: ProcessEnd) -> bool:
-    """Return True if a process's own memory or device has failed, even if a collective has reported that."""
+    """Return True if the process ran out of memory or had a GPU error, even if a collective reported the error."""
     return bool(end.lacked) or symptoms.origin(end) in (symptoms.Origin.HARDWARE, symptoms.Origin.USUALLY_A_BUG)
 
 
 def _current_gpu() -> str:
-    """Return the UUID of the GPU that this process uses, or "" if it has none or that no longer answers."""
+    """Return the UUID of this process's current GPU, or "" if it uses none or the GPU cannot be queried."""
     with suppress(KeyError, RuntimeError, AttributeError):
         cuda = sys.modules["torch"].cuda
         if cuda.is_initialized():

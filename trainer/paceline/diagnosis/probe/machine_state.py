@@ -35,7 +35,10 @@ GPU_LIMITS = {
 
 
 class MachineState:
-    """The reader for one worker. The training thread sets its role, and the control client's thread calls `read`."""
+    """A reader of the CPU and GPU state of one worker's machine.
+
+    The training thread records facts about the script, and the control client's thread calls `read`.
+    """
 
     def __init__(self, node: str, workers: int = 1, servers: int = 0) -> None:
         self._workers = workers  # These and the servers share this worker's CPUs.
@@ -61,7 +64,7 @@ class MachineState:
         self.repeats_batches = True
 
     def set_up(self, **settings: Any) -> None:
-        """Record fields of the script's `ScriptSetup`."""
+        """Update fields of `script`, the `ScriptSetup` that the advice depends on."""
         self.script = replace(self.script, **settings)
 
     def step_ended(self, _: int) -> None:
@@ -135,7 +138,10 @@ class MachineState:
 
 
 def _growth(history: deque[tuple[float, float, float]], first: float, second: float) -> list[float]:
-    """Add a reading of two counters, and return the length of the recent period and their growth in it."""
+    """Append a reading of two counters to `history`.
+
+    Return the seconds that the recent readings span, and each counter's increase.
+    """
     now = time.monotonic()
     history.append((now, first, second))
     while len(history) > 2 and history[1][0] < now - THROTTLING_SECONDS:
@@ -144,7 +150,7 @@ def _growth(history: deque[tuple[float, float, float]], first: float, second: fl
 
 
 def gpu_state(device: torch.device) -> tuple[int | None, tuple[str, ...]]:
-    """Return the GPU's clock in MHz and what holds it down, if NVML knows the device."""
+    """Return the GPU's clock in MHz and the reasons why it is throttled, or (None, ()) if NVML cannot tell."""
     handle = _nvml_handle(device) if devices.has_streams(device) else None
     if handle is None:
         return None, ()

@@ -65,7 +65,7 @@ class MemoryWatch:
         return [each.is_urgent for each in growth] != [each.is_urgent for each in before]
 
     def _scan(self, loaders: Sequence[int], room: int, now: float) -> None:
-        """Estimate the loaders' private memory from the first one, because all do the same work."""
+        """Estimate the private memory of all DataLoader processes from the first one, because all do the same work."""
         usual = GROWING_REST_FACTOR if self._scans_since_peak < GROWING_SCANS else REST_FACTOR
         factor = SHORT_REST_FACTOR if room < NEW_LOW * self._lowest_room else usual
         if not loaders or now < self._scanned_at + factor * self._scan_seconds:

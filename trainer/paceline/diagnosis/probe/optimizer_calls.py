@@ -78,7 +78,10 @@ class OptimizerCalls:
         return call.is_shared and (self._leader is None or (is_new and self._led > 1))
 
     def _passes_lead_to_last(self, call: Call) -> bool:
-        """Let the last of several optimizers lead once their order has repeated, so that a step is one iteration."""
+        """Make the last of several optimizers the leading one once their order has repeated.
+
+        Return True if so. A step is then one whole iteration of the script's loop.
+        """
         if self._led != 2 or list(self._others) != self._previous:
             return False
         for part, other in reversed(self._others.items()):

@@ -21,7 +21,7 @@ MAX_DEVICE_WAITS = 10_000  # In one step, which may include a long evaluation. E
 
 
 class DeviceWait(NamedTuple):
-    """A stretch in which the device's stream waited for another, within the step's phase number `mark`."""
+    """An interval in which the training's GPU stream waited for another stream. `mark` is the index of its phase."""
 
     mark: int
     begin: Stamp
@@ -34,7 +34,7 @@ class DeviceWait(NamedTuple):
 
 
 class DeviceMarks(NamedTuple):
-    """A step's stamps: one for the start of each phase and one for the end, and one for its last gradient."""
+    """The GPU events of one step: one at the start of each phase, one at the end, and one at the last gradient."""
 
     timeline: DeviceTimeline
     stamps: Sequence[Stamp]

@@ -46,7 +46,7 @@ RETRIES = "The allocator ran out of memory and retried; set PYTORCH_CUDA_ALLOC_C
 
 @dataclass(frozen=True)
 class Probe:
-    """One worker's instruments."""
+    """The timers, samplers and checks with which one worker measures its own training."""
 
     clock: PhaseClock
     injected_delay: InjectedDelay
@@ -65,7 +65,7 @@ class Probe:
 
     @classmethod
     def on(cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool) -> Self:
-        """Create instruments that belong to no training."""
+        """Create a probe for a process that Paceline did not start as a worker, so it has no `--slow` delay."""
         clock = PhaseClock()
         sampler = StackSampler(clock)
         if samples_stacks:

@@ -22,7 +22,7 @@ log = logging.getLogger("paceline")
 
 
 class ReportedValues:
-    """The names that were reported or warned about.
+    """A validator of the values that a script reports, which remembers the names that it has seen or warned about.
 
     Any of the script's threads may report.
     """

@@ -29,7 +29,10 @@ log = logging.getLogger("paceline")
 
 @dataclass
 class TotalCorrection:
-    """The steps to add to the declared total. A framework learns them from its checkpoint, after it has joined."""
+    """A correction of the `total_steps` that the script declared.
+
+    A framework may learn the true total only from its checkpoint, after it has joined.
+    """
 
     steps: int = 0
 
@@ -152,7 +155,7 @@ class Reporter:
         return facts, self._reports.take_samples()
 
     def _awaits_loss(self) -> bool:
-        """Return True if the last step may still get its loss. Others are sent promptly, in case of a kill."""
+        """Return True if the last step should be held back, because the script may still report its loss."""
         if not self._rows or self._rows[-1].loss is not None:
             return False
         return self._knows_loss or time.perf_counter() - self._rows[-1].step.end < self.period

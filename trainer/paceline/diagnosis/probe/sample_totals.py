@@ -28,7 +28,10 @@ NOT_EVALUATION = (Activity.STARTING_LOADER, Activity.COMPILING, Activity.WRITING
 
 
 class SampleTotals:
-    """The samples that have not been reported yet, and what all samples so far say about each line and loop."""
+    """An accumulator of one worker's stack samples since the last report.
+
+    It also keeps statistics over all samples, to classify lines and loops.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -106,7 +109,10 @@ class SampleTotals:
                 self._ran_python[key] += sample.ran_python
 
     def _is_python_loop(self, reading: Reading) -> bool:
-        """Tell tiny operators from large ones, during which the interpreter is idle."""
+        """Return True if a sample belongs to a Python loop of tiny operators, and not to a large operator.
+
+        The interpreter is busy in the first case, and idle in the second.
+        """
         if not reading.is_users or reading.calls_module:
             return False
         if self._python_share(reading.location) >= PYTHON_LINE:
@@ -120,7 +126,10 @@ class SampleTotals:
 
 
 def _with_other_streams(sample: Sample) -> Sample:
-    """Count the device as busy while the host synchronizes with it. The sampler asks only the training's stream."""
+    """Return the sample with the device marked busy if the host is synchronizing with it.
+
+    The sampler queries only the training's stream, and so misses work in other streams.
+    """
     return sample._replace(is_device_idle=False) if stack_rules.awaits_device(sample.stack) else sample
 
 

@@ -33,7 +33,10 @@ BLIND_STEPS = 3  # A blind spot is reported once it has applied to this many ste
 
 
 class TrainedModel(NamedTuple):
-    """The first model that a script trains. `module` is None if it calls none, and `wrapper` if it does not use DDP."""
+    """The first model that a script trains.
+
+    `module` is None if no module was called, and `wrapper` is None without DDP.
+    """
 
     module: torch.nn.Module | None = None
     parameters: Sequence[torch.Tensor] = ()
@@ -44,7 +47,7 @@ class StepListener(Protocol):
     """The receiver of a script's steps. `counts` is False for an optimizer's call that does not end a step."""
 
     def started(self, model: TrainedModel, phase_hooks: PhaseHooks) -> Waiting:
-        """Handle the start of measuring, and return the marker for waits."""
+        """Handle the start of measuring, and return the object that tracks waits for other workers."""
 
     def step_begins(self, optimizer: Optimizer, counts: bool) -> None:
         """Handle the start of any optimizer's step."""
@@ -54,10 +57,10 @@ class StepListener(Protocol):
 
 
 class ScriptHooks:
-    """The hooks of one process. They keep no model alive.
+    """The hooks that find and time the steps in one process. They hold models only weakly.
 
-    Measuring starts with the first DDP model, or else with the first optimizer step. It then covers all models.
-    With `process`, a process that it forks is never measured in its place.
+    Measuring starts with the first DDP model, or else with the first optimizer step. It then covers all models. If
+    `process` is given, only the process with that PID is measured, and not one that it forks.
     """
 
     def __init__(self, probe: Probe, listener: StepListener, process: int | None = None) -> None:
@@ -79,7 +82,7 @@ class ScriptHooks:
         self._step_hooks = on_any_step(self._before_step, self._after_step)
 
     def remove(self) -> None:
-        """Stop looking for a model, before measuring has started."""
+        """Remove the hooks that look for a model. Call this only before measuring has started."""
         entry_points.observe(entry_points.MODULE_CALL, None)
         for hook in self._step_hooks:
             hook.remove()
@@ -208,7 +211,7 @@ class ScriptHooks:
         weights.silent_steps = 0 if self._is_alone or waits.has_communicated else weights.silent_steps + 1
 
     def _is_measured(self) -> bool:
-        """Return False in a forked process, which inherits the hooks, and while a graph is captured."""
+        """Return True unless this is a forked process, which inherits the hooks, or a CUDA graph is being captured."""
         is_own = self._process in (None, os.getpid())
         return is_own and not (self._clock.is_on_device and devices.is_capturing(self._device))
 

@@ -48,7 +48,11 @@ RECOGNIZED = (
 
 
 class Reading(NamedTuple):
-    """The meaning of a stack. Operators may yet turn out to be a Python loop, which takes many samples to tell."""
+    """The interpretation of one sampled stack: its activity and the line that is responsible.
+
+    A stack that is classified as an operator may later be reclassified as a Python loop, which takes many samples to
+    detect.
+    """
 
     activity: Activity = Activity.OPERATOR
     location: Location | None = None
@@ -147,7 +151,10 @@ def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
 
 
 def _split(stack: Sequence[Site]) -> tuple[Site, Sequence[Site]]:
-    """Return the user's innermost frame and those below it. Without one, the innermost frame stands in."""
+    """Return the innermost frame of the user's code, and the frames that it calls.
+
+    Without one, return the innermost frame and the whole stack.
+    """
     for index in reversed(range(len(stack))):
         if stack[index].owner is Owner.USER:
             return stack[index], stack[index + 1 :]

@@ -82,14 +82,14 @@ class StepRecords:
         self._norm = None
 
     def replayed(self, number: int) -> None:
-        """Pass over a replayed step, which the lost worker has already reported."""
+        """Discard the measurements of a replayed step, which the lost worker has already reported."""
         self.last = LastStep(number, 0, True, "")
         self._phase_hooks.discard_step()
         self._load.end_step()
         self._losses.take()
 
     def _count_other_calls(self) -> int:
-        """Return the step's calls of models that ordinary training does not explain.
+        """Return the number of model calls in this step that are not ordinary training, such as rollouts.
 
         Those are the calls without gradients or without a backward pass, and any change in the number of passes, as
         when each step follows an episode.

@@ -101,7 +101,7 @@ class StepExporter:
 
 
 class StepReports:
-    """The maker of one worker's reports from its settled steps."""
+    """A converter of one worker's finished steps into the rows and sampled stacks that it reports."""
 
     def __init__(self, device: torch.device, sampling: tuple[StackSampler, SampleTotals] | None = None) -> None:
         self._sampling = sampling

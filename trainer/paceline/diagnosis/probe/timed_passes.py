@@ -126,4 +126,7 @@ def is_trainable(module: torch.nn.Module) -> bool:
 
 
 def _skip_layers(_: Any) -> None:
-    """Do nothing at the end of a model's call. Observing that call keeps its layers' calls from being observed."""
+    """Do nothing at the end of a model's call.
+
+    Having this callback makes the call count as observed, which turns off the observation of the layers inside it.
+    """

@@ -9,7 +9,7 @@ from paceline.diagnosis.probe.phase_hooks import PhaseHooks
 
 
 class Waiting:
-    """The marker of waits on the phase clock. `active` is True during one."""
+    """A recorder of this worker's waits for other workers, on the phase clock. `active` is True during a wait."""
 
     def __init__(self, phase_hooks: PhaseHooks) -> None:
         self._phase_hooks = phase_hooks

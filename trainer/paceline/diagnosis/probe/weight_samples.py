@@ -48,7 +48,7 @@ Groups = list[dict[str, Any]]  # An optimizer's param_groups.
 
 
 class _Pass(NamedTuple):
-    """The sums of some weights after a step, on their way to the host."""
+    """One finiteness check: the sum of each parameter after a step, which may still be copying to the host."""
 
     step: int
     ids: list[list[int]]  # Of the parameters, by device.
@@ -56,7 +56,7 @@ class _Pass(NamedTuple):
 
 
 class _Replica(NamedTuple):
-    """A DDP model, as this rank knows it."""
+    """The identity of one DDP model on this rank. `key` is the same on all ranks of its process group."""
 
     key: str
     name: str
@@ -64,7 +64,7 @@ class _Replica(NamedTuple):
 
 
 class WeightSamples:
-    """The sampler of one process. It keeps no model or optimizer alive."""
+    """The sampler of one process's weights. It holds models and optimizers only weakly."""
 
     def __init__(self) -> None:
         self.silent_steps = 0
@@ -93,7 +93,7 @@ class WeightSamples:
         self._names |= {id(parameter): name for name, parameter in module.named_parameters()}
 
     def add_replica(self, wrapper: DistributedDataParallel, parameters: Sequence[torch.Tensor]) -> None:
-        """Compare these parameters with those on the other ranks of the wrapper's group."""
+        """Register a DDP model, so that samples of these parameters are compared across its process group."""
         self.add_model(wrapper.module)
         ranks = dist.get_process_group_ranks(wrapper.process_group)
         if len(ranks) > 1:
@@ -145,13 +145,16 @@ class WeightSamples:
 
     @fail_safe("the final weights")
     def script_ended(self) -> None:
-        """Check the weights that still exist, in the thread that has trained them."""
+        """Check the remaining optimizers' weights a last time. Call this from the training thread."""
         self._check_all()
         self._has_ended = True
 
     @fail_safe("the weights")
     def take(self) -> WeightChecks | None:
-        """Return what is known so far, with the new samples of replicas. Only the thread that reports calls this."""
+        """Return the results of the checks so far, with the new replica samples.
+
+        Only the reporting thread calls this.
+        """
         if not (self._steps or self._names):
             return None  # As for a model of paceline.distribute(), whose backend checks it.
         deadline = time.monotonic() + (END_SECONDS if self._has_ended else 0.0)
@@ -194,7 +197,7 @@ class WeightSamples:
 
     @fail_safe("the final weights")
     def _check_discarded(self, groups: Groups) -> None:
-        """Check the weights of an optimizer that has gone, as when the function that trains returns."""
+        """Check the weights of an optimizer that was garbage-collected, as when the training function returns."""
         self._discarded += 1
         is_affordable = self._discarded <= FREE_DISCARDS or time.perf_counter() >= self._pass_at
         is_own = os.getpid() == self._process  # A forked process must not touch the device.
@@ -248,5 +251,5 @@ def _dense(parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a sum that is finite if all elements are. Only float16 has a range that real weights can exceed."""
+    """Return a tensor's sum, which is finite if all elements are. float16 is summed as float32 to avoid overflow."""
     return (tensor.sum(dtype=torch.float32) if tensor.dtype == torch.float16 else tensor.sum()).float()

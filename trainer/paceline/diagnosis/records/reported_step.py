@@ -24,7 +24,7 @@ MAX_OPTIMIZERS = 8
 
 @dataclass(frozen=True, slots=True)
 class OptimizerStep:
-    """One optimizer's part in a step, as the probe has measured it."""
+    """One optimizer's loss and learning rate in one step, as the probe has measured them."""
 
     number: Annotated[int, bounds.Meta(ge=1, le=MAX_OPTIMIZERS)]  # In the order of the optimizers' first steps.
     loss: Number | None = None  # The sum of the scalars that were backpropagated for it, without a GradScaler's factor.
@@ -57,7 +57,7 @@ class ReportedStep:
     other_calls: bounds.LongCount = 0  # Calls of models that were not for this step's gradients, as in rollouts.
 
     def losses(self) -> dict[int, Number]:
-        """Return the losses to show, by the optimizer's number. A loss that the script reports is the first's."""
+        """Return the step's losses, by optimizer number. A loss from paceline.report() replaces that of optimizer 1."""
         measured = {each.number: each.loss for each in self.optimizers if each.loss is not None}
         if self.reports_loss:
             measured.pop(1, None)
@@ -73,7 +73,10 @@ class ReportedStep:
         return replace(self, phases=phases, paused=paused, reason=reason)
 
     def work(self) -> Work:
-        """Return the step as the diagnosis sees it. A pause while the worker waits delays nobody."""
+        """Convert the step's phases to a `Work`, the breakdown that the diagnosis uses.
+
+        Garbage collection counts separately, except during a wait, where it delays nobody.
+        """
         phases = self.phases | {BETWEEN: self.between}
         collection = 0.0
         for phase, seconds in self.paused.items():

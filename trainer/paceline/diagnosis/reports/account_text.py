@@ -41,7 +41,7 @@ def shown(account: Account) -> list[Entry]:
 
 
 def phase(entry: Entry, account: Account) -> str:
-    """Return an entry's phase, and whether a device is idle in it."""
+    """Return an entry's phase, followed by ", GPU idle" if the GPU waits for the host in it."""
     return entry.phase + (", GPU idle" if account.device_idle is not None and entry.resource == Resource.HOST else "")
 
 

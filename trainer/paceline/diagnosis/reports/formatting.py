@@ -148,7 +148,7 @@ def health(status: Status) -> list[str]:
 
 
 class Diagnosed(NamedTuple):
-    """A finding in words."""
+    """The text of one finding: what was measured, and the advice."""
 
     statement: str
     advice: str = ""
@@ -210,7 +210,10 @@ def has_no_straggler(strategy: str, workers: int, rounds: int) -> bool:
 
 
 def may_say_nobody(found: Sequence[Diagnosed], strategy: str) -> bool:
-    """Return False if the workers wait for each other and lose time, so that `nobody` could mislead."""
+    """Return True if the message of `nobody` may be shown.
+
+    It would mislead if the workers wait for each other and there are findings.
+    """
     return not found or not modes.mode(strategy).knobs.waits_for_all
 
 

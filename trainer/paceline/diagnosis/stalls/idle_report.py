@@ -37,13 +37,16 @@ class IdleReport:
         object.__setattr__(self, "stacks", stacks.read(self.stacks))
 
     def has_stood_still(self, seconds: float) -> bool:
-        """Return True if it has waited, or else has shown no sign of work, for this long."""
+        """Return True if the worker has waited for others, or shown no sign of activity, for `seconds`.
+
+        A worker that is saving a file gets more time.
+        """
         if self.waiting:
             return self.seconds >= seconds
         is_saving = any(part in file for stack in self.stacks for file, _, _ in stack for part in SAVING)
         return self.still_seconds >= seconds * (SAVING_PATIENCE if is_saving else 1)
 
     def position(self) -> Idle:
-        """Return the evidence for an explanation."""
+        """Return where the worker is and whether it waits, in the form that `failures.explanation` takes."""
         line, call = thread_stacks.line_and_call(self.stacks[0] if self.stacks else ())
         return Idle(self.seconds, self.waiting, line, call, self.frozen, self.traffic)

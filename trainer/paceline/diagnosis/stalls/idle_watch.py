@@ -1,4 +1,4 @@
-"""Tell from another thread how long a worker has made no progress, and where it stands."""
+"""Measure, from another thread, how long a worker has made no progress, and capture its stacks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from paceline_core.failures.states import Traffic
 
 
 class IdleWatch:
-    """The idle time of one worker. Progress is a change of phase or a new collective, so an evaluation can count."""
+    """A timer of how long one worker has been idle.
+
+    A change of phase or a new collective counts as progress, so an evaluation can count too.
+    """
 
     def __init__(self, clock: PhaseClock, loaders: LoaderSamples, node: str, report_seconds: float) -> None:
         self._loaders = loaders
@@ -40,9 +43,10 @@ class IdleWatch:
     def poll(
         self, thread: int, has_hidden_waits: bool, other_work: object, timeout: float | None
     ) -> tuple[float, IdleReport | None]:
-        """Return the idle seconds, and a report from `report_seconds` on. A change of `other_work` is progress too.
+        """Return the seconds since the worker's last progress, and a report once they exceed `report_seconds`.
 
-        `timeout` is that of the script's collectives. If it is short, the reports begin earlier.
+        A change of `other_work` counts as progress too. `timeout` is that of the script's collectives. If it is short,
+        the reports begin earlier.
         """
         timeout = timeout if timeout and timeout >= stalls.LEAST_TIMEOUT else None
         now = time.monotonic()
@@ -85,17 +89,17 @@ class IdleWatch:
 
 
 def read_traffic() -> Traffic | None:
-    """Return this process's latest collectives with its calls of the model, or None without a process group."""
+    """Return this process's latest collectives and forward passes, or None if it has no process group."""
     traffic = flight_recorder.read()
     return traffic and replace(traffic, forward_calls=forward_calls.of_process().read())
 
 
 def native_id(thread: int) -> int | None:
-    """Return the kernel's ID of a Python thread, or None if that has ended."""
+    """Return the kernel's ID of a Python thread, or None if the thread has ended."""
     return next((each.native_id for each in threading.enumerate() if each.ident == thread), None)
 
 
 def thread_to_show(training_thread: int) -> int:
-    """Return the training thread, or the main thread if that has ended."""
+    """Return the ID of the training thread or, if that thread has ended, of the main thread."""
     is_alive = any(thread.ident == training_thread for thread in threading.enumerate())
     return training_thread if is_alive else threading.main_thread().ident or 0

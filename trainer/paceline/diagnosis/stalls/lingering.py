@@ -18,9 +18,9 @@ def lasting() -> list[str]:
 
 
 def wait_until_idle(seconds: float) -> list[str]:
-    """Wait until those that last have done nothing for `seconds`, and return them. They may still be saving at first.
+    """Wait until the remaining threads and child processes have been idle for `seconds`, and return their names.
 
-    Return none if they end by themselves.
+    They get this time because they may still be saving. Return an empty list if they exit by themselves.
     """
     activity = Activity(seconds / 2)
     worked = time.monotonic()

@@ -43,7 +43,7 @@ def select(threads: Mapping[int, Sequence[Frame]], training_thread: int) -> Stac
 
 
 def _shortened(frames: Sequence[Frame]) -> list[Frame]:
-    """Return the innermost frames without importlib's. They include the user's line, however deep the stack is."""
+    """Return a stack's innermost frames, without importlib's. The user's innermost frame is always kept."""
     frames = [frame for frame in frames if not frame[0].startswith(IMPORTLIB)]
     kept = frames[: stacks.MAX_FRAMES]
     own = next((frame for frame in frames if thread_stacks.is_users(frame[0])), None)
@@ -78,5 +78,5 @@ def is_waiting(frames: Sequence[Frame], has_hidden_waits: bool) -> bool | None:
 
 
 def _files(frames: Sequence[Frame]) -> list[str]:
-    """Return the frames' files without the standard library's, which block on behalf of their caller."""
+    """Return the frames' file names, except the standard library's, whose functions block on their caller's behalf."""
     return [file for file, _, _ in frames if not file.startswith(STANDARD_LIBRARY) or "-packages/" in file]

@@ -31,7 +31,10 @@ PEERS = (
 
 
 def read(data: Any) -> Stacks:
-    """Return untrusted stacks, truncated and printable. Raises TypeError or ValueError if they are malformed."""
+    """Validate stacks from an untrusted report, and return them truncated and printable.
+
+    Raises TypeError or ValueError if they are malformed.
+    """
     if not isinstance(data, (list, tuple)) or not all(isinstance(stack, (list, tuple)) for stack in data):
         raise TypeError("stacks must be lists of frames")
     return tuple(tuple(_frame(*frame) for frame in stack[:MAX_FRAMES]) for stack in data[:MAX_THREADS])
@@ -73,7 +76,7 @@ def one_line(group: Group, length: int) -> str:
 
 
 def _calls(stack: Stack) -> list[str]:
-    """Format the frames without Paceline's own. If the thread waits in those, name what it waits for instead."""
+    """Format a stack's frames, leaving out Paceline's. If the thread waits inside Paceline, first say for whom."""
     below_script = takewhile(lambda frame: OWN_FRAME.search(frame[0]) or not is_users(frame[0]), stack)
     waits = [(index, peer) for index, frame in enumerate(below_script) for part, peer in PEERS if part in frame[0]]
     first, peer = waits[0] if waits else (0, "")

@@ -1,4 +1,8 @@
-"""The Python that a pod's copy of Paceline brings; see images/runtime/own_python.py. It needs no dependency."""
+"""Support running on the Python that is bundled with a pod's copy of Paceline. images/runtime/own_python.py builds that
+Python.
+
+This module imports only the standard library.
+"""
 
 import os
 import sys
@@ -9,12 +13,15 @@ _LIBRARY = os.path.dirname(sys.executable)
 
 
 def is_running() -> bool:
-    """Return True if this process runs on that Python."""
+    """Return True if this process runs on the bundled Python."""
     return os.path.isfile(os.path.join(_LIBRARY, "stdlib.zip"))
 
 
 def restore(variables: MutableMapping[str, str]) -> None:
-    """Give the variables the values that the container has, and let `sys.executable` start this Python again."""
+    """Restore the container's environment variables that the bundled Python's launcher has hidden.
+
+    Also point `sys.executable` to that launcher.
+    """
     del variables["LC_ALL"]
     for name in [name for name in variables if name.startswith(HIDDEN)]:
         variables[name.removeprefix(HIDDEN)] = variables.pop(name)

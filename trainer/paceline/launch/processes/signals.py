@@ -1,4 +1,4 @@
-"""The signals and exit codes of a process that stands between a pod and its command."""
+"""Signal handling and exit codes for a process that wraps a pod's command."""
 
 import signal
 import threading
@@ -11,7 +11,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # An image may choose the second
 
 
 def cannot_run(command: Sequence[str], error: OSError) -> int:
-    """Say that a command cannot be started, and return the exit code that a shell would."""
+    """Print that a command cannot be started, and return the exit code that a shell would: 126 or 127."""
     standard_streams.say(f"cannot run {command[0]}: {error.strerror}")
     return 127 if isinstance(error, FileNotFoundError) else 126
 

@@ -104,7 +104,10 @@ class _DependencyFinder(MetaPathFinder):
 
 
 def unsuitable(names: Iterable[str]) -> dict[str, str | None]:
-    """Return the packages that must come from the copy so that these work, each with the image's version or None."""
+    """Return the packages, among `names` and their dependencies, that must come from Paceline's copy.
+
+    Each is mapped to its unsuitable version in the image, or to None if the image lacks it.
+    """
     pending = [(name, index()["requires"][name]) for name in names]
     found: dict[str, str | None] = {}
     while pending:
@@ -119,7 +122,7 @@ def unsuitable(names: Iterable[str]) -> dict[str, str | None]:
 
 
 def _supply(names: Iterable[str]) -> None:
-    """Put the copy's packages first where the image's are unsuitable, and name them."""
+    """Put the copy's version of each missing or unsuitable package first on `sys.path`, and print which ones."""
     packages = _packages()
     replaced = unsuitable(names)
     sys.path[:0] = [unpacked(name) for name in replaced]

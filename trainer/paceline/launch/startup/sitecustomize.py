@@ -14,7 +14,7 @@ IS_OBSERVED = "PACELINE_OBSERVE" in os.environ and "PACELINE_ROLE" not in os.env
 
 def _install_hooks():
     # type: () -> str
-    """Return why the hooks cannot be installed, or "" once they are."""
+    """Install the hooks, and return "". If they cannot be installed, return the reason."""
     name = sys.implementation.name if hasattr(sys, "implementation") else "cpython"
     if name != "cpython" or sys.version_info < (3, 9):
         kind = "Python" if name == "cpython" else name
@@ -30,7 +30,7 @@ def _install_hooks():
 
 def _run_the_hidden_one():
     # type: () -> None
-    """Run the next sitecustomize on the path, if there is one. That of another Paceline would run this one again."""
+    """Run the next sitecustomize on the path, if any. Other Pacelines are skipped, because they would recurse."""
     here = os.path.dirname(os.path.abspath(__file__))
     paths = [path for path in sys.path if os.path.abspath(path) != here and not os.path.abspath(path).endswith(FOLDER)]
     if sys.version_info[0] == 2:

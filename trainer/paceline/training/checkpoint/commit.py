@@ -281,7 +281,7 @@ class Completion:
         pending.last_arrival = time.monotonic()
 
     def _abandon_if_overdue(self) -> None:
-        """Abandon a checkpoint whose worker states are overdue. Another is due, so all had steps to send them in."""
+        """Abandon the pending checkpoint if all of its parts are written, but a worker's state is overdue."""
         pending = self._pending
         if pending and len(pending.parts) == self._count and time.monotonic() > pending.last_arrival + STATE_SECONDS:
             missing = set(range(self._launch.world_size)) - pending.workers.keys()

@@ -192,7 +192,7 @@ class Restored:
             raise self.skipped(str(error)) from None
 
     def skipped(self, problem: str) -> CheckpointDamaged:
-        """Have the next attempt skip this checkpoint, and return the error that ends this one."""
+        """Mark this checkpoint as damaged so that the next attempt skips it, and return the error to raise."""
         try:
             if self._leaves_note and self.place.manifest() is not None:  # It may have been pruned.
                 self.place.write(DAMAGE_NOTE, Content.of(f"{problem}\n".encode()))

@@ -40,7 +40,7 @@ def save_as_chunks(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
 
 
 def final_folder(launch: ProcessSettings, nbytes: int) -> Path | None:
-    """Return the folder for final weights of this size, or None if nobody would get them."""
+    """Return the folder for final weights of this size, or None if they could be neither stored nor fetched."""
     if launch.output:
         return Path(launch.output)
     if launch.weights is None or launch.results is None:

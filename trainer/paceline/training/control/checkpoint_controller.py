@@ -154,7 +154,7 @@ class CheckpointController:
         return {w for w, incarnation in incarnations.copy().items() if self._membership.is_newest(w, incarnation)}
 
     def _answer_ending(self, completion: Completion, requester: Requester, request: AwaitCheckpoint) -> CheckpointState:
-        """Tell a worker whether the checkpoint of `step`, for which it has sent its state, is over.
+        """Tell a worker whether the checkpoint of `request.step`, for which it has sent its state, is over.
 
         A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
         is none to wait for.

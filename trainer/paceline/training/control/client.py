@@ -131,7 +131,7 @@ class ControlClient:
         self._wake.set()
 
     def flush_snapshot(self) -> None:
-        """Send that snapshot now, and wait for the acknowledgement."""
+        """Send the snapshot that `publish_snapshot` has queued now, and wait for the acknowledgement."""
         self._try(self._send_published)
 
     def fetch_snapshot(self) -> tuple[bytes, bool]:
@@ -149,7 +149,10 @@ class ControlClient:
         self._thread.join(timeout=ABORT_SECONDS)
 
     def leave(self, steps: int | None = None) -> None:
-        """Send what is queued, and report that this worker is done, after `steps` steps if those may differ."""
+        """Send what is queued, report that this worker is done, and disconnect.
+
+        `steps` is this worker's step count, for strategies in which the workers' counts may differ.
+        """
         self._stop.set()
         self._wake.set()
         self._thread.join()  # All its waits have timeouts.

@@ -215,7 +215,7 @@ class Membership:
                     self._start_grace(worker, -math.inf if has_vanished else time.monotonic())
 
     def adopt_model(self, signature: Signature) -> None:
-        """Take a signature as worker 0's, unless that is known."""
+        """Record a signature as worker 0's model, unless one is already recorded."""
         with self.changed:
             self.signatures.setdefault(0, signature)
             self.changed.notify_all()
@@ -269,7 +269,10 @@ class Membership:
             raise refusal[1]
 
     def record_share(self, worker: int, steps: int, was_replaced: bool) -> dict[int, Share] | None:
-        """Record the steps of a worker whose script has ended. After the last worker, return every worker's share."""
+        """Record the step count of a worker whose script has ended.
+
+        Return all workers' counts once every worker has ended or is lost, and None until then.
+        """
         with self.changed:
             self.members[worker].share = Share(steps, self.members[worker].total_steps, was_replaced)
             if not all(member.share or member.activity is Activity.LOST for member in self.members.values()):
@@ -336,7 +339,7 @@ class Membership:
             threading.Thread(target=self._await_end, args=arguments, name="process-end", daemon=True).start()
 
     def _await_end(self, worker: int, incarnation: int, host: str, port: int) -> None:
-        """Wait for a ring worker's process to exit, so that the others know at once. They may notice it 0.1 s later."""
+        """Wait for a ring worker's process to exit, and record that, so that the other workers can be told at once."""
         member = self.members[worker]
         while not process_port.has_ended(host, port):  # Only the connection ended, not the process.
             time.sleep(PRESENCE_SECONDS)

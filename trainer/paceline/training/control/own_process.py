@@ -40,7 +40,7 @@ class OwnProcess:
         return os.getpid() == self._number
 
     def check(self, what: str, copy: str = "a copy of the model that was made before paceline.distribute()") -> None:
-        """Raise UsageError in a forked process. `what` names the call, and `copy` a model on which it works."""
+        """Raise UsageError in a forked process. For the message, `what` names the call, and `copy` an alternative."""
         if not self:
             raise UsageError(
                 f"{what} was called in a forked process; call it in the process that joined the training, or on {copy}"

@@ -199,7 +199,7 @@ class ReportServer:
             channel.send(Header(FrameKind.SNAPSHOT, channel.training), (memoryview(saved),))
 
     def choose_snapshot(self, worker: int, incarnation: int) -> None:
-        """Choose a replacement's snapshot now, because the others move on before it requests one."""
+        """Choose and keep a replacement's snapshot now, because the others may advance before it requests one."""
         self._chosen = {process: snapshot for process, snapshot in self._chosen.items() if process[0] != worker}
         self._chosen[worker, incarnation] = self._snapshot_for(worker, incarnation)
 

@@ -31,7 +31,7 @@ log = logging.getLogger("paceline")
 
 
 class Response(Enum):
-    """What the training does about a lost worker."""
+    """The training's response to a lost worker."""
 
     RESTART_ALL = auto()  # The attempt fails, and all processes restart from the newest checkpoint.
     WAIT = auto()  # The others wait, and a replacement resumes at the same step.
@@ -39,7 +39,7 @@ class Response(Enum):
 
 
 class Admission(Enum):
-    """What the training does about a replacement that has connected."""
+    """The training's response to a replacement that has connected."""
 
     RESTART_ALL = auto()
     JOIN = auto()  # Nobody depends on its position, so it may start wherever it can.
@@ -48,7 +48,7 @@ class Admission(Enum):
 
 @dataclass(frozen=True)
 class Situation:
-    """The state of the whole training, as far as it matters for a loss."""
+    """The facts about the whole training that decide how a lost worker is handled."""
 
     knobs: Knobs
     is_supervised: bool  # A lost worker gets a replacement.

@@ -136,10 +136,10 @@ class DataSet:
         self._started_before = self.epochs.started(self._attached_epoch)
 
     def is_apart_from(self, loader: object | None) -> bool:
-        """Return True if the script will also train with another loader of it, so that each needs its own order.
+        """Return True if `loader` is a second loader of this dataset that needs its own shuffle order.
 
-        After the first epoch, a loader that has already been read does not count: worker 0 alone may have peeked with
-        it.
+        That is so if the script will train with both. After the first epoch, a loader that has already been read does
+        not count, because worker 0 alone may have peeked at a batch with it.
         """
         if loader is None or self._holder() is None or self._loader == id(loader):
             return False
@@ -301,7 +301,10 @@ class DataSets:
         return not self._count
 
     def _drop_discarded(self) -> None:
-        """Keep only the positions of discarded datasets, except the newest; a script may create one per round."""
+        """Free the state of the datasets that the script has discarded, keeping only their positions.
+
+        The one that was read last is kept whole. A script may create a new dataset in every round.
+        """
         gone = self._gone
         self._gone = []
         newest = self._read_last(self.positions())
@@ -465,7 +468,10 @@ class DataSets:
         self.has_epoch_loop = True
 
     def share_batches(self, replicas: Division) -> None:
-        """Shard by this data-parallel rank instead of the worker's. Raises UsageError if it comes too late."""
+        """Shard by the data-parallel rank in `replicas` instead of the worker's rank.
+
+        Raises UsageError if a dataset has already been sharded differently.
+        """
         if replicas != self.replicas and not self.is_empty:
             raise UsageError(SHARDED_EARLY)
         self.replicas = replicas

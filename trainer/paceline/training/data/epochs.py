@@ -72,7 +72,7 @@ class Epochs:
         )
 
     def resumed(self, iteration: Iteration) -> None:
-        """Return to an iteration at a batch request. Any iteration that started in between only interrupted it."""
+        """Make an iteration current again when the script requests its next batch, after any others in between."""
         self._count()
         self._return_to(iteration)
 
@@ -192,7 +192,10 @@ class Epochs:
             self._reached()
 
     def skip_completed(self, restarts: bool = False) -> None:
-        """Jump to the saved epoch, or with `restarts` to the one after it, without the script's loop knowing."""
+        """Skip ahead to the saved epoch or, with `restarts`, to the epoch after it.
+
+        The script's own loop does not see the skipped epochs, so they are counted for `take_skipped`.
+        """
         goal = self.goal
         if goal is None:
             return
@@ -214,13 +217,14 @@ class Epochs:
         return True
 
     def take_skipped(self, most: int) -> int:
-        """Return up to `most` of the epochs that were skipped without the script's loop knowing, and forget them."""
+        """Return how many epochs `skip_completed` has skipped, up to `most`, and subtract them from that count."""
         skipped = min(most, self._passed)
         self._passed -= skipped
         return skipped
 
     def script_epoch(self) -> int:
-        """Return the next epoch as the script counts it, without the skipped epochs that it has yet to reach."""
+        """Return the next epoch's number as the script's loop counts it, without those that `skip_completed` skipped.
+        """
         return self.next_epoch() - self._passed
 
     def started(self, epoch: int) -> int:
@@ -275,7 +279,7 @@ class Epochs:
         return goal is not None and iteration.epoch == goal.epoch and (goal.given is not None or goal.is_kept)
 
     def turned(self) -> int:
-        """Return the batch at which a cycle over an ended iteration continues."""
+        """Return the saved index of the batch at which an `itertools.cycle` over an ended iteration resumes, or 0."""
         return self.goal.turned if self.goal is not None else 0
 
     def reach(self, iteration: Iteration) -> None:
@@ -297,9 +301,7 @@ class Epochs:
         return {number: uneven for number, uneven in self._uneven.items() if number >= epoch}
 
     def _return_to(self, iteration: Iteration) -> None:
-        """Make an iteration current again, and credit it with the steps of those that interrupted it and are still
-        open.
-        """
+        """Make an iteration current again, and credit it with the steps of the open iterations nested in it."""
         around = _around(self._current)
         if iteration in around and self._current is not None:
             for inner in [self._current, *around[: around.index(iteration)]]:
@@ -326,12 +328,13 @@ class Epochs:
             self._trains = True
 
     def _is_for_later(self, iteration: Iteration) -> bool:
-        """Return True if steps use the batches of an iteration that ended before the first of them."""
+        """Return True if the script read this iteration to its end first, and trains on its batches afterwards."""
         others = (other for other in self._all_sets() if other is not self)
         return iteration_inference.trains_after_end(iteration, any(other.open() for other in others))
 
     def _note(self, trained: Iteration) -> None:
-        """Record that this is the iteration of its epoch that is trained on."""
+        """Record which of an epoch's iterations the script trains on, as opposed to those that only peek or evaluate.
+        """
         if trained.group_size is not None:
             self._group_size = trained.group_size
         self._looks.pop(trained.epoch, None)

@@ -476,7 +476,10 @@ def _drawn_by(loader: DataLoader[Any]) -> Any:
 
 
 def _about(loader: DataLoader[Any]) -> str:
-    """Describe what must be equal on all workers; the batch size may differ. Checkpoints store this text."""
+    """Describe a loader's dataset and sampler in a text that must be equal on all workers.
+
+    The batch size is left out, because it may differ. Checkpoints store this text.
+    """
     sampler = loader.sampler if type(loader.batch_sampler) is BatchSampler else _drawn_by(loader)
     count = "" if isinstance(loader.dataset, IterableDataset) else f" by {_name(sampler)}{_size(sampler)}"
     part = f" ({fingerprint(loader.dataset.indices)[:8]})" if isinstance(loader.dataset, Subset) else ""

@@ -44,7 +44,7 @@ def is_stateful(loader: object) -> bool:
 
 
 class Reading:
-    """One iteration over a loader, with the random state that it runs in, or with the script's if that is None."""
+    """One iteration over a loader. It runs with the shared random state `common`, or the script's if that is None."""
 
     def __init__(self, loader: Any, epoch: int, common: CommonRandom | None, share: tuple[int, int] | None) -> None:
         self.loader = loader
@@ -200,7 +200,10 @@ class LoaderStates:
                 self._ended = {epoch: self._ended[epoch] for epoch in sorted(self._ended)[-KEPT_EPOCHS:]}
 
     def _take_saved(self, reading: Reading, skip: int) -> LoaderState | None:
-        """Return the nearest saved state that is not beyond the first wanted batch, and forget them all if so."""
+        """Return the latest saved state from which batch `skip` of this epoch can be reached, or None.
+
+        The saved states are discarded once one is used or the position has passed them.
+        """
 
         def is_usable(state: LoaderState) -> bool:
             is_before = (
@@ -227,7 +230,10 @@ class LoaderStates:
 
 
 def _is_midway(reading: Reading) -> bool:
-    """Return True if the loader's state is within this iteration. After its last batch, it may be the next epoch's."""
+    """Return True if the loader is partway through this iteration.
+
+    After the last batch, its state may already belong to the next epoch.
+    """
     if reading.is_interrupted or reading.is_exhausted or not reading.read:
         return False
     length = length_of(reading.loader)

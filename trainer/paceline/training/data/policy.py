@@ -8,7 +8,7 @@ from paceline_core.lifecycle.launch import ProcessSettings
 
 @dataclass(frozen=True)
 class DataPolicy:
-    """What a training needs from its loaders."""
+    """The options for reading data that follow from a training's spec."""
 
     saves_checkpoints: bool = False
     pads_streams: bool = False  # Every step needs all workers, so one with a shorter stream repeats batches.

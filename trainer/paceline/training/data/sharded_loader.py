@@ -57,7 +57,7 @@ class RunningTraining(Protocol):
         """Return the number of steps that were accepted so far."""
 
     def counts_steps(self) -> bool:
-        """Return True if the script has asked for its completed steps."""
+        """Return True if the script has asked how many steps it has completed, and so keeps its own step count."""
 
     def first_epoch(self, data_set: DataSet, count: int) -> int:
         """Return the epoch at which a loop of `count` epochs starts."""
@@ -187,7 +187,7 @@ class ShardedLoader:
                 self._training.iteration_ended(self._source.data_set, iteration)
 
     def _is_sharded_here(self) -> bool:
-        """Return True if the loader itself has the data of all workers."""
+        """Return True if Paceline shards this loader, and False if the script has sharded it itself."""
         return not isinstance(self._source, Divided)
 
     def _is_at_its_end(self, before: int, iteration: Iteration) -> bool:

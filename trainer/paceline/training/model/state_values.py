@@ -101,7 +101,7 @@ def has_shards(value: Any) -> bool:
 
 
 def without_shards(value: Any) -> Any:
-    """Return the part of a value that must be serializable if the workers save its sharded tensors themselves."""
+    """Return the value with its sharded tensors replaced by None, because the workers save those separately."""
     return mapped(value, lambda _, item: None if is_shard(item) else item) if has_shards(value) else value
 
 

@@ -134,7 +134,10 @@ class Resume:
 
     @property
     def would_end_early(self) -> bool:
-        """Return True if a script that ends now has trained nothing by mistake. One that counts its steps may end."""
+        """Return True if the script has not reached the saved data position, so that ending now would be a mistake.
+
+        A script that counts its own steps is exempt, because it may have none left.
+        """
         return self._phase is Phase.SEEKING and not self.script_counts_steps
 
     # Restoring.
@@ -163,7 +166,7 @@ class Resume:
         self._loop.data_sets.seek(positions, leading)
 
     def start_from(self, snapshot: WorkerSnapshot) -> None:
-        """Exchange the snapshot for one with the same steps and data positions, before it is applied."""
+        """Replace the snapshot, before it is applied, with one that has the same steps and data positions."""
         self.snapshot = snapshot
 
     def restored_steps(self, group: int) -> int:
@@ -171,7 +174,7 @@ class Resume:
         return sum(self.snapshot.steps[group : group + 1]) if self.snapshot else 0
 
     def completed_steps(self) -> int:
-        """Return the restored step count for the script, which is taken to count its steps from now on."""
+        """Return the restored step count, and assume from now on that the script counts its own steps."""
         self.script_counts_steps = True
         return self._completed_steps()
 

@@ -70,7 +70,7 @@ class ScriptState:
         self.is_replayable = True  # False if a replacement could not reach the lost worker's state.
 
     def follow(self, progress: FrameworkProgress) -> None:
-        """Let a framework own the loop. It decides by itself between its own checkpoints and Paceline's."""
+        """Record that a framework runs the loop. The framework chooses between its own checkpoints and Paceline's."""
         self.framework = progress
         self._registered[framework_progress.NAME] = progress
         self.loaded.stop_watching()
@@ -98,11 +98,11 @@ class ScriptState:
         self.random_at_epoch_end = random
 
     def continue_loops(self, saved: Mapping[str, Any] | None) -> None:
-        """Take over a snapshot's history of loops."""
+        """Restore the history of the script's declared loops from a snapshot."""
         self.loops = LoopHistory(**(saved or {}))
 
     def continue_spacings(self, saved: Mapping[int, Mapping[str, int]] | None) -> None:
-        """Take over a snapshot's distances between updates."""
+        """Restore the recorded spacing between updates from a snapshot."""
         self.spacings = UpdateSpacings(saved)
 
     def loop_ended(self) -> None:
@@ -112,7 +112,7 @@ class ScriptState:
         self.loops.add({name: each.state_dict() for name, each in objects.items() if not isinstance(each, follow_data)})
 
     def loop_left(self, key: str, epochs: int) -> None:
-        """Record that the script has left a loop of paceline.epochs after this many."""
+        """Record that the script has left the paceline.epochs loop `key` after `epochs` epochs."""
         self._left_loops[key] = epochs
 
     def step_started(self) -> None:
@@ -176,7 +176,10 @@ class ScriptState:
         return self.framework is not None or any(callable(getattr(value, "step", None)) for value in others)
 
     def own_objects(self) -> dict[str, Stateful]:
-        """Return the registered objects whose state may follow losses or weights: all that are not known otherwise."""
+        """Return the registered objects whose state may depend on losses or weights, so that a replay could change it.
+
+        That is every object except those of the types in REPLAYABLE.
+        """
         return {
             name: value
             for name, value in self._untrained_objects().items()

@@ -39,7 +39,11 @@ OF_ONE_WORKER = (
 
 
 def check(parameters: Sequence[torch.Tensor], store: CommonStore, forgotten_steps: int) -> None:
-    """Warn if another worker ends with other weights, or if this one knows nothing of its first `forgotten_steps`."""
+    """Warn if this worker's final weights differ from another worker's.
+
+    Also warn if `forgotten_steps` is not 0: the script has resumed after that many steps without any state of its own,
+    such as its best weights.
+    """
     other = store.differs_from("final weights", fingerprint(checksums(parameters).tolist()))
     if other not in (None, store.rank):
         script_warnings.warn(DIFFERENT, store.rank, other)

@@ -123,11 +123,11 @@ class Buffers:
 
     @property
     def completed(self) -> int:
-        """Return the last broadcast that this worker has completely."""
+        """Return the number of the last broadcast that this worker has completed."""
         return self._completed if self._small else self.exchanges
 
     def packed(self) -> torch.Tensor:
-        """Return the small buffers of that broadcast, as bytes."""
+        """Return the small buffers from the last completed broadcast, as a byte tensor."""
         return self._small.flat if self._small else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def continue_from(self, exchanges: int, reached: int, received: torch.Tensor | None) -> None:
@@ -153,11 +153,11 @@ class Buffers:
             self._copy_after = self._completed
 
     def copied(self) -> torch.Tensor:
-        """Return that copy, as bytes."""
+        """Return the copy that `take_copy` made, as a byte tensor."""
         return self._copy.flat if self._copy else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def copy_differs(self) -> bool:
-        """Return True if that copy differs from the result of the broadcast before it."""
+        """Return True if the copy from `take_copy` differs from the result of the broadcast before it."""
         if not (self._copy and self._small and self._incoming):
             return False
         before = self._small if self._completed == self._copy_after else self._incoming

@@ -107,9 +107,10 @@ class CoordinatorCheckpoints(CheckpointController):
         self.add_part(requester.worker, request.part)
 
     def _have_all_read(self, requester: Requester, request: requests.AwaitRestore) -> bool:
-        """Keep a worker out of the next collective, whose timeout is fixed, for as long as others read and advance.
+        """Wait briefly, and return True once a worker may continue after reading its share of the checkpoint.
 
-        If a process is lost, that collective reports it.
+        The next collective has a fixed timeout, so workers wait here as long as others make progress with reading. If a
+        process is lost, that collective reports it.
         """
         membership = self._membership
         with membership.changed:

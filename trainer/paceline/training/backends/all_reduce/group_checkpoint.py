@@ -56,7 +56,10 @@ def share(
 
 
 def described_now(groups: Sequence[RingOptimizer], signatures: Sequence[Signature], number: int) -> Signature:
-    """Describe a group's current tensors with its first settings. An added parameter group gets the first one's."""
+    """Return a group's signature with its current tensors, but with the optimizer settings from `distribute`.
+
+    A parameter group that was added since gets the settings of the first one.
+    """
     group = groups[number]
     first = signatures[number]
     again = any(each.model is group.model for each in groups[:number])
@@ -70,7 +73,10 @@ def with_state(part: Part, group: RingOptimizer) -> Part:
 
 
 def with_changed(part: Part, signature: Signature, frozen: FrozenFiles, changed: Mapping[int, torch.Tensor]) -> Part:
-    """Return the part with the untrained tensors that the script changed after the step, unless it converted them."""
+    """Return a checkpoint part updated with the buffers and frozen weights that the script changed after the step.
+
+    A tensor whose shape or dtype has changed is not updated.
+    """
     infos = signature.untrained
     newer = {
         infos[number].name: each

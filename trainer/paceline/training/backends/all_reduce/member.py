@@ -197,7 +197,10 @@ class RingMember:
         return error
 
     def _answer(self, inquiry: RingInquiry) -> RingAnswer | None:
-        """Answer whether this worker is waiting too, or shut down a generation that the coordinator declares broken."""
+        """Answer the coordinator's inquiry about this worker's progress or wait.
+
+        If the inquiry declares the current ring broken, shut down its sockets instead.
+        """
         if inquiry.progress:
             completed = self.number + self._reductions()  # Read first: a later wait is at least this far on.
             return RingAnswer(self.number + 1 if self.waiting.active else 0, completed)

@@ -31,7 +31,7 @@ def listen(host: str | None, workers: int) -> socket.socket | None:
 
 
 def offer(listener: socket.socket) -> tuple[str, bytes]:
-    """Return the address to publish for a listener, and the token in it, which keeps strangers out."""
+    """Return the address to publish for a listener, and the random token in it, which authenticates peers."""
     token = secrets.token_bytes(TOKEN_BYTES)
     host, port = listener.getsockname()[:2]
     return f"{host} {port} {token.hex()}", token

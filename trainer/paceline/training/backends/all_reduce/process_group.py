@@ -72,7 +72,7 @@ class RingGroup:
     _refusal: PacelineError | None = None  # If set, every collective raises this.
 
     def use(self, made: Any, star: Star | None) -> None:
-        """Use a new process group, and its connections for small sums."""
+        """Switch to the process group `made`, and to `star`, its direct connections for small sums."""
         self.made = made
         self.star = star
 

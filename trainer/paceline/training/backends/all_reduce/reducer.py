@@ -143,7 +143,9 @@ class Reducer:
             self._queue()
 
     def settle(self, since: int) -> int:
-        """Finish reducing before a step, with at least one reduction after number `since`, and return `passes`.
+        """Finish reducing the gradients before a step, and return `passes`.
+
+        `since` is the value of `passes` at the previous step. If no reduction has run since then, one runs now.
 
         Raises UsageError if a gradient was assigned after the reduction.
         """
@@ -186,12 +188,12 @@ class Reducer:
         self._pending = False
 
     def keep(self) -> None:
-        """Keep the means of the last reduction from now on, for workers that do not complete it."""
+        """Start keeping the mean gradients of each last reduction, so that a worker that missed it can get them."""
         self._keeps = True
         self._plan()
 
     def release(self) -> None:
-        """Drop the means of the last reduction, because no other worker can come to need them."""
+        """Free the mean gradients of the last reduction, once no other worker can need them."""
         for bucket in self._buckets:
             if isinstance(bucket, ReductionBucket):
                 bucket.release()
@@ -202,9 +204,9 @@ class Reducer:
         return kept if len(kept) == len(self._buckets) else None
 
     def continue_from(self, passes: int, reached: int, received: Sequence[torch.Tensor] | None) -> None:
-        """Continue after `passes` reductions, while the other workers have completed `reached`.
+        """Set the count of reductions to `passes` after a rebuild, when the other workers have completed `reached`.
 
-        `received` is the result of their last reduction.
+        The reductions in between are skipped here. `received` holds the mean gradients of the others' last reduction.
         """
         self.passes = passes
         self._reached = reached
@@ -229,7 +231,7 @@ class Reducer:
             self._launch(count)
 
     def watch(self) -> None:
-        """Check from now on that the means are finite and, if they are not, whether this worker's gradients are."""
+        """Start checking that the mean gradients are finite and, if they are not, whether the local ones are."""
         self._watches = True
         self._plan()
 

@@ -50,7 +50,7 @@ class GradientBucket:
         self.adds = adds
 
     def carry(self, checksum: int | None) -> None:
-        """Have the next reduction compare this number between the workers."""
+        """Include a checksum in the next reduction, so that `differs` can tell whether all workers have the same."""
         self.common = checksum
 
     def own_not_finite(self) -> int | None:
@@ -63,10 +63,16 @@ class GradientBucket:
         self._work = None
 
     def drain(self) -> None:
-        """Do nothing, unless this kind of bucket is used in a ring that can be rebuilt."""
+        """Wait until an operation on a broken group has failed.
+
+        Only the buckets of a ring that can be rebuilt do so.
+        """
 
     def differs(self) -> bool:
-        """Return False. Only a ring that can be rebuilt compares checksums, and its buckets override this."""
+        """Return whether the workers' checksums differed, which is False here.
+
+        Only a ring that can be rebuilt compares checksums, and its buckets override this method.
+        """
         return False
 
 
@@ -212,7 +218,7 @@ class SparseBucket(GradientBucket):
         self._work = group.allreduce([self._sum])
 
     def write(self) -> list[int]:
-        """Make the mean the gradient, and return [0] if no worker has one."""
+        """Set the parameter's gradient to the mean. Return [0] if no worker has a gradient for it, and otherwise []."""
         parameter = self.parameters[0]
         mean = self._sum.coalesce()
         self._sum = None

@@ -37,7 +37,7 @@ class StepListener(Protocol):
 
 @dataclass
 class RingOptimizer:
-    """One optimizer group in a ring. Before each update it reduces and clips, and takes worker 0's buffers.
+    """One optimizer group in a ring. Before each update, it averages and clips gradients, and gets worker 0's buffers.
 
     `reducers` are all those that cover its parameters, its own first, because another optimizer may share some.
     """

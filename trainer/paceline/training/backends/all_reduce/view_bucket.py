@@ -15,7 +15,7 @@ FIXED = "_paceline_fixed"  # An attribute of a gradient, which lasts exactly as 
 
 
 def fix_addresses(parameters: Iterable[torch.Tensor]) -> None:
-    """Keep the parameters' current gradients in their memory, because the replays of a graph may write to it."""
+    """Mark the parameters' current gradients as not to be moved, because a CUDA graph's replays may write to them."""
     for parameter in parameters:
         if has_streams(parameter.device) and parameter.grad is not None:
             setattr(parameter.grad, FIXED, True)
@@ -101,7 +101,7 @@ class ViewBucket(GradientBucket):
         return [i for i in self._absent if not workers[i]]
 
     def _buffer(self, is_replaceable: bool) -> torch.Tensor:
-        """Return the buffer. A script that has kept gradients of an earlier step keeps the old one too."""
+        """Return the flat buffer. With `is_replaceable`, allocate a new one if the script still holds views of it."""
         if self._flat is None or (is_replaceable and storage_users(self._flat) != self._own_users):
             like = self.parameters[0]
             self._flat = torch.empty(self._offsets[-1] + len(self.parameters), dtype=like.dtype, device=like.device)

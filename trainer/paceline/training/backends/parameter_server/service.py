@@ -327,7 +327,11 @@ class ParameterService(ServerShell):
             divergence.explain(f"the others ended after step {last}, but it continues alone", membership)
 
     def newly_lost(self) -> list[int]:
-        """Declare workers lost. A terminating one keeps its grace period, because the others may be about to exit."""
+        """Declare overdue workers lost, and return them.
+
+        A worker whose process has exited is lost at once, unless it was terminating: then the others may be about to
+        exit too.
+        """
         return self.membership.overdue(at_once=self.membership.started - self.checkpoints.terminating())
 
     def loss_error(self, worker: int) -> PeerLost:

@@ -49,7 +49,7 @@ class Tally:
         self._advance = advance
 
     def of(self, pieces: Iterable[Piece]) -> Iterator[Piece]:
-        """Yield the pieces of one pass over the file."""
+        """Yield the pieces unchanged, and set `file` to their total size and SHA-256 after the last one."""
         digest = hashlib.sha256()
         nbytes = 0
         for piece in pieces:

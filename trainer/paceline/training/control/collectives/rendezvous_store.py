@@ -121,7 +121,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         return answer
 
     def after(self, step: int) -> AfterStep:
-        """Return the instructions for after this step."""
+        """Ask the coordinator what to do after this step, such as saving a checkpoint or rebuilding the ring."""
         return self._ask(requests.StepEnded(step))
 
     def saved(self, part: PartReport) -> None:
@@ -133,7 +133,10 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         return self._ask(requests.ResumeLocation())
 
     def have_all_read(self, group: int) -> bool:
-        """Wait briefly for all workers to read their shares of a checkpoint. Raises PeerLost if none advances."""
+        """Wait briefly, and return True once all workers have read their shares of a checkpoint.
+
+        Raises PeerLost if the others make no progress.
+        """
         return self._ask(requests.AwaitRestore(group))
 
     def close(self) -> None:

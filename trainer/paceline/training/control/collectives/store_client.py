@@ -108,10 +108,10 @@ class StoreClient:
             self._ask(requests.GpuUnused())
 
     def ending(self, checkpoint: int, ends: bool) -> tuple[bool, int]:
-        """Return whether there is no checkpoint left to wait for, and the newest complete one (0 for none).
+        """Ask about the checkpoint that precedes an exit.
 
-        `checkpoint` is the one for which this worker has sent its snapshot. If that is 0 and it `ends`, one is
-        requested.
+        Return whether the wait is over, and the step of the newest complete checkpoint, or 0. `checkpoint` is the step
+        for which this worker has sent its snapshot. If that is 0 and `ends` is set, a checkpoint is requested.
         """
         with self._lock:
             state = self._ask(requests.AwaitCheckpoint(checkpoint, ends))

@@ -35,7 +35,7 @@ log = logging.getLogger("paceline")
 
 
 class ProgressWatch:
-    """The watch of one worker.
+    """A monitor of one worker's progress, which feeds the idle reporter process.
 
     The training thread starts and stops it, the `progress` thread samples for the idle reporter, and HTTP threads call
     `stacks`.
@@ -67,10 +67,10 @@ class ProgressWatch:
         return max(MIN_SAMPLE_SECONDS, self._limit / REPORTS_PER_LIMIT)
 
     def respect(self, timeout: float) -> None:
-        """Put the timeout of the script's own collectives into the reports. Call this first.
+        """Include the timeout of the script's own collectives in the reports. Call this before `start`.
 
-        A stall is then reported before that timeout, and is not ended before it. But if the manifest sets a timeout,
-        that wins over a longer one that the user has probably not chosen.
+        A stall is then reported before that timeout expires, and Paceline does not abort it earlier. The exception is
+        torch's default timeout, which frameworks pass on their own: a shorter timeout in the manifest takes precedence.
         """
         own = self._launch.step_limit
         if timeout == TORCH_TIMEOUT and own < timeout and own != Gradients().timeout_seconds:
@@ -84,7 +84,10 @@ class ProgressWatch:
         return {"workers": {str(self._launch.ordinal): stacks}}
 
     def start(self, unmodified: bool) -> None:
-        """Start watching the calling thread, or update whether its script uses torch.distributed itself."""
+        """Start watching the calling thread.
+
+        `unmodified` says that the script uses torch.distributed itself. A later call only updates these two facts.
+        """
         self._is_unmodified = unmodified
         self._training_thread = threading.get_ident()
         if self._thread is not None:
@@ -107,7 +110,11 @@ class ProgressWatch:
             self._thread.join(SAMPLE_SECONDS)
 
     def _start_reporter(self) -> "subprocess.Popen[bytes]":
-        """Start the process. Another thread cannot, because the script may fork or change its environment meanwhile."""
+        """Start the idle reporter process.
+
+        This must run in the training thread, because the script could otherwise fork or change its environment at the
+        same time.
+        """
         read_end, write_end = os.pipe()
         os.set_blocking(write_end, False)
         faulthandler.register(idle_reporter.DUMP, write_end, all_threads=True)
@@ -145,7 +152,7 @@ class ProgressWatch:
             process.communicate()
 
     def _samples(self) -> Iterator[str]:
-        """Yield a line for the idle reporter on each request. It ends with a report if the worker is idle."""
+        """Yield one line of the worker's state for the idle reporter at a time. An idle worker's includes a report."""
         # A signal to a thread's ID goes to that thread, and so does not interrupt a system call of the script.
         target = threading.get_native_id() if sys.platform == "linux" else os.getpid()
         watch = IdleWatch(self._clock, self._loaders, self._launch.node, self._limit / 2)

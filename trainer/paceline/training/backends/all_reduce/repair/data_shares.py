@@ -75,7 +75,7 @@ class DataShares:
         return due
 
     def own_shares(self, passes: int) -> Shares:
-        """Return what the other workers need to know to reshard in the same way."""
+        """Return this worker's progress in the data, which the others need in order to reshard in the same way."""
         iteration = self._data_sets.open()
         lost = list(self._lost.items())
         # With prefetching, it is unknown which step a batch belongs to.
@@ -92,9 +92,9 @@ class DataShares:
         self._next = found
 
     def perhaps(self, shares: Shares, found: Resharding) -> Shares:
-        """Return the shares to report if the ring broke again before this resharding was confirmed.
+        """Return the shares to report if the ring broke again before the resharding `found` was confirmed.
 
-        If it takes effect at once, between two steps, other workers may already have applied it.
+        If that resharding takes effect at once, between two steps, other workers may already have applied it.
         """
         if found.after > self._passes:
             return shares
@@ -111,7 +111,7 @@ class DataShares:
         return self.take_effect(unsure.after)
 
     def joins(self, found: Resharding) -> None:
-        """Start as a joining worker, which reads another worker's share until the resharding."""
+        """Join a running ring. Read the first member's share of the data until the data is divided again."""
         self.agreed(found)
         self._data_sets.set_division(Division(0, len(self._members)))
 
@@ -120,7 +120,7 @@ class DataShares:
         self._received = given
 
     def take(self) -> None:
-        """Move to the other worker's position. Raises PeerLost if the script is in another epoch."""
+        """Move to the data position from `receive_state`. Raises PeerLost if the script is in another epoch."""
         given = self._received
         self._received = None
         if given is not None and not self._data_sets.move_to(

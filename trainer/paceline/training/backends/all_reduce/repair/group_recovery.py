@@ -134,7 +134,10 @@ class GroupRecovery:
         }
 
     def receive_state(self, received: ReceivedState) -> None:
-        """Keep a received state, and compute with its weights for now. Raises PeerLost if it is of another model."""
+        """Store the state received from another worker, and use its weights until the replay ends.
+
+        Raises PeerLost if it belongs to a different model.
+        """
         local = _tensors(self.group)
         tensors = received["tensors"]
         if {n: _layout(t) for n, t in local.items()} != {n: _layout(t) for n, t in tensors.items()}:

@@ -208,9 +208,10 @@ class RingRecovery:
             raise error
 
     def worker_is_waiting(self) -> None:
-        """Admit a waiting worker at the next batch request, from the snapshot that is published there.
+        """Note that a worker is waiting to join, and request the snapshot from which it will start.
 
-        The coordinator announces it to all workers after the same step.
+        The worker is admitted at the next batch request. The coordinator announces it to all workers after the same
+        step.
         """
         self._has_waiting_worker = True
         self._resume.request_snapshot()
@@ -305,8 +306,9 @@ class RingRecovery:
         )
 
     def _own_shares(self) -> Shares | None:
-        """Return this worker's progress in the data. Several optimizers may be at different steps, and prevent
-        resharding.
+        """Return this worker's progress in the data, or None if the ring never continues without a worker.
+
+        With several optimizers the data cannot be resharded, because they may be at different steps.
         """
         if not self._continues_without_worker:
             return None

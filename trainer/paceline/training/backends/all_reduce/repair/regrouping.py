@@ -51,12 +51,15 @@ class Arrival(NamedTuple):
 
     @property
     def is_new(self) -> bool:
-        """Return True if it has no training state yet: it was in no group, or its group broke before the handover."""
+        """Return True if the worker has no training state yet.
+
+        Either it was never in a group, or its group broke before it received the state.
+        """
         return self.progress is None
 
     @property
     def divides(self) -> bool:
-        """Return True if its data can be redistributed."""
+        """Return True if the worker's data can be resharded."""
         return bool(self.progress and self.progress.shares and self.progress.shares.divides)
 
 
@@ -194,7 +197,7 @@ class Regrouping:
             return set(range(self._membership.world_size)) - arrived.keys() - self._membership.dropped
 
     def is_dispensable(self, worker: int) -> bool:
-        """Return True if the others can finish without this lost worker, which is not so if it writes the weights."""
+        """Return True if the others can finish without this lost worker. The lowest rank is needed for the weights."""
         with self._membership.changed:
             return worker in self._membership.dropped and worker != min(self._ring)
 
@@ -221,7 +224,10 @@ class Regrouping:
                 self._retire(self._meeting.generation)
 
     def lacks_only_lost(self) -> bool:
-        """Return True if only absent workers are missing. Only then is it known if their data can be redistributed."""
+        """Return True if all workers that the rendezvous waits for have left or are lost.
+
+        Only then is it known whether their data can be resharded.
+        """
         with self._membership.changed:
             return self.waits_for() <= self._membership.absent()
 

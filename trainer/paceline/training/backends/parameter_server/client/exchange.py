@@ -81,7 +81,7 @@ class ModelAndOptimizer:
 
 
 class LocalRound(NamedTuple):
-    """What a push says about the local steps behind it; see `PushEnd`. The defaults describe one gradient."""
+    """The description of the local steps that a push contains; see `PushEnd`. The defaults describe one gradient."""
 
     weight: float = 1.0
     steps: int = 0
@@ -108,12 +108,12 @@ class PendingPush:
         return futures[0].result() if all(future.done() and future.exception() is None for future in futures) else None
 
     def wanted(self) -> int:
-        """Wait for the answers, and return the number of local steps that they request next, or 0."""
+        """Wait for the servers' answers, and return the number of local steps that they request next, or 0."""
         return max(answer.outcome.local for answer in answers(self.commits))
 
 
 class Exchange:
-    """The exchange of one optimizer group. `others` are the parameters that earlier groups train.
+    """One optimizer's connection to the parameter servers. `others` are the parameters of earlier optimizers.
 
     If `is_watched` is True, the script's changes to parameters between steps are applied for all workers. `encode`
     compresses a bucket of gradients. `called` returns the version at which the servers last warned that this worker is
@@ -367,7 +367,11 @@ class Exchange:
         return GradientBuckets(*arguments)
 
     def _combine(self, payload: PushEnd, untrained: Sequence[int]) -> PushEnd:
-        """Return the payload to commit, given this worker's own and the untrained tensors that it has changed."""
+        """Return the payload to commit.
+
+        The default is this worker's `payload`; `PodExchange` merges the pod's. `untrained` are the indexes of the
+        buffers and frozen parameters that this worker has changed.
+        """
         del untrained
         return payload
 
@@ -453,12 +457,15 @@ class Exchange:
                 connection.push(self._header(FrameKind.CHANGED_ROWS, bucket=number), pieces)
 
     def _still_fitting(self, changed: Changed) -> Changed:
-        """Leave out the parameters that the script has converted, for example with half() before an export."""
+        """Return `changed` without the parameters that the script has converted, for example with half()."""
         infos = self.group.signature.parameters
         return Changed(*([n for n in each if fits(self.parameters[n], infos[n])] for each in changed))
 
     def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
-        """Discard what a restarted replacement has loaded, and return the parameters without a valid gradient."""
+        """Discard the state that a replacement's script has loaded, because the servers' state is newer.
+
+        Return the indexes of the parameters that have no valid gradient.
+        """
         log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
         self._state.drop()
         return list(range(len(self.parameters))) if changed.all else absent
@@ -498,7 +505,7 @@ class Exchange:
         self._slowest_servers.append(seconds.index(self.update_seconds) // lanes)
 
     def _charge(self, started: float, found: Sequence[PushAnswer]) -> None:
-        """Split the exchange into phases: sending until the last connection has sent, then waiting for all answers."""
+        """Record the send, wait, receive and apply phases of a push on the phase clock, from the answers' times."""
         sent = max(a.sent for a in found)
         self._clock.enter("send", at=started)
         self._clock.enter("wait", at=sent)

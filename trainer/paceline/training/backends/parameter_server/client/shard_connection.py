@@ -308,7 +308,7 @@ class ShardConnection:
             channel.pace(sum(self.shard.buckets[i].nbytes for i in self.buckets) / seconds)
 
     def _short_answer(self, channel: Channel, commit: Commit, sent: float) -> PushAnswer:
-        """Read the answer to a request that creates no version: for the optimizer state, or with the final changes."""
+        """Read the answer to a request for the optimizer state, or to the final commit. Neither carries parameters."""
         if commit.header.kind is FrameKind.ASK_STATE:
             state = bytes(self._payload(channel, FrameKind.STATE, optimizer_state.limit(self.shard.buckets)))
         else:

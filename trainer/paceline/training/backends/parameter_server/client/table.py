@@ -169,13 +169,13 @@ class Table:
         return self._held
 
     def assign(self, values: torch.Tensor) -> None:
-        """Hold other rows, which may be on another device."""
+        """Replace the locally held rows with `values`, which may be on another device."""
         self._held = values
         self._device = values.device
         self._is_written = True
 
     def saved(self) -> torch.Tensor:
-        """Return a copy of the table, or with a warning one on the meta device."""
+        """Return a copy of the whole table. A table on the meta device gives a meta tensor, with a warning."""
         if not self.seeded:
             self._write_slice_back()
             return self._pull_whole() if self._held is None else self._held.clone()
@@ -203,11 +203,11 @@ class Table:
         self._slice = None
 
     def refuse_autograd(self) -> None:
-        """Raise UsageError."""
+        """Raise the UsageError that says that autograd cannot be used with this table's weight."""
         raise UsageError(NO_AUTOGRAD.format(name=self.name))
 
     def refuse_replacement(self) -> None:
-        """Raise UsageError."""
+        """Raise the UsageError that says that this table's weight must not be replaced."""
         raise UsageError(REPLACED.format(name=self.name))
 
     def check_not_replaced(self) -> None:

@@ -159,12 +159,13 @@ class LocalExchange:
 
     @property
     def is_between(self) -> bool:
-        """Return True if there are steps that the servers do not have."""
+        """Return True if this worker has made local steps that it has not pushed yet."""
         return self._round_steps > 0
 
     @property
     def unmerged_steps(self) -> int:
-        """Return the number of steps since the model was last the servers' model, if they are still to be merged."""
+        """Return the number of local steps that are not merged into the servers' model, or 0 once the training is over.
+        """
         return 0 if self.is_over else self.steps - self._merged_at
 
     @property
@@ -255,7 +256,11 @@ class LocalExchange:
         return True
 
     def open_round(self) -> dict[str, Any]:
-        """Return what the servers lack: the quantization error, and the model if it has steps that were not sent."""
+        """Return the state of the unfinished round, for a snapshot.
+
+        It holds what the servers do not have: the quantization error, and the model's tensors if there are steps that
+        were not pushed.
+        """
         has_steps = self._round_steps > 0 and self._pending_merge is None
         return {
             "version": self.version,
@@ -268,7 +273,10 @@ class LocalExchange:
 
     @torch.no_grad()
     def resume_round(self, saved: Mapping[str, Any]) -> None:
-        """Restore the result of `open_round`. Its steps are dropped if they began at other weights than the anchor."""
+        """Restore the state from `open_round`.
+
+        Its local steps are dropped if the servers' version has changed since.
+        """
         for error, value in zip(self._rounded, saved["errors"], strict=False):
             error.copy_(value)
         if saved["steps"] and saved["version"] == self.version:
@@ -323,7 +331,7 @@ class LocalExchange:
         self._exchange.leave()
 
     def _decides(self, ask: Callable[[], int]) -> int:
-        """Return the local leader's decision in every process of a learner."""
+        """Return `ask()`. In a learner, only the local leader calls it, and every process gets that result."""
         return ask() if self._learner is None else self._learner.decide(ask)
 
     @property
@@ -380,7 +388,11 @@ class LocalExchange:
         return answer.outcome.last or self._called() >= answer.version
 
     def _take_over(self, pending: PendingMerge, installs: bool = True) -> LastStep:
-        """Wait for the merged parameters, and keep the steps made in the meantime unless the training is over."""
+        """Wait for a push's answer, and install the merged parameters if `installs` is set.
+
+        The change from steps made during the wait is added to them, unless the training is over or the push was not
+        finite.
+        """
         self._pending_merge = None
         if pending.steps:
             self._clock.enter("wait")

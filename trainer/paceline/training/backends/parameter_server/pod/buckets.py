@@ -81,7 +81,10 @@ class PodBuckets(GradientBuckets):
         self._begin_step(())
 
     def _begin_step(self, absent: Collection[int]) -> None:
-        """Order the buckets as backward completes them. One that was incomplete would hold up all later ones."""
+        """Reset for the next step, and order the buckets as the backward pass completes them.
+
+        Buckets with an `absent` parameter come last, because an incomplete bucket would hold up all later ones.
+        """
         members = self._members
         self._order = sorted(members, key=lambda key: (any(n in absent for n in members[key]), -members[key][0]))
         self._started = 0  # The number of buckets whose sums have started.

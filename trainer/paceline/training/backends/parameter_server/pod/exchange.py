@@ -81,7 +81,10 @@ class PodExchange(Exchange):
             self.gradients.overlap = False
 
     def prepare_for_second_optimizer(self) -> None:
-        """On an accelerator, sum only within the steps from now on, which all processes make in the same order."""
+        """Stop summing gradients during the backward pass on an accelerator, where two optimizers could deadlock.
+
+        From now on they are summed in the steps, which all processes make in the same order.
+        """
         if self._learner.device != CPU:
             self.gradients.stop_overlap()
 
@@ -179,7 +182,7 @@ class PodExchange(Exchange):
         ]
 
     def _relay(self, commits: Sequence[Commit]) -> bool:
-        """Broadcast parameters on a CPU as they arrive, from last to first. Returns False if they are elsewhere.
+        """Broadcast the leader's new parameters as they arrive, last to first. Return False unless they are on a CPU.
 
         On GPUs the broadcast takes little time, and a wait for the servers within it would run into NCCL's timeout.
         """

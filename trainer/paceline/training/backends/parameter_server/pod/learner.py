@@ -96,7 +96,7 @@ class Learner:
         return self._tensor_group.reduce([tensor], options)
 
     def gather_bytes(self, data: bytes) -> list[bytes]:
-        """Return every process's bytes in every process. A process that misses the step timeout counts as lost."""
+        """All-gather one byte string from each process. A process that misses the step timeout counts as lost."""
         lengths = [int(length) for length in self._gather(torch.tensor([len(data)], dtype=torch.int64, device=CPU))]
         padded = self._gather(torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8))
         return [row.numpy().tobytes()[:length] for row, length in zip(padded, lengths, strict=True)]

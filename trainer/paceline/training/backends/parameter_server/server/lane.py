@@ -59,7 +59,7 @@ class Frame(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A join or push that waits for its outcome. The reply must not encode the buckets in `exact`."""
+    """A join or push that waits for its outcome. The reply must send the buckets in `exact` uncompressed."""
 
     key: Key
     exact: Collection[int]

@@ -60,7 +60,11 @@ def new_shard(launch: ProcessSettings, signature: Signature, ordinal: int) -> Sh
 def own_shard(
     launch: ProcessSettings, signature: Signature, others: Sequence[Signature]
 ) -> tuple[Shard, TableShard | None]:
-    """Build this server's shard of a worker's model, if it fits beside those of `others`. Raises ProtocolError."""
+    """Build this server's shard of a model and of its embedding tables.
+
+    Raises ProtocolError. `others` are the models that the server already holds, with which the shard must fit in
+    memory.
+    """
     try:
         memory_budget.check(launch, [*others, signature], resources.device(os.environ, launch.ordinal))
         return new_shard(launch, signature, launch.ordinal), _new_tables(launch, signature)
@@ -121,7 +125,10 @@ class WorkerConnections:
             self.membership.disconnected(hello.worker)
 
     def _replace(self, group: int, worker: int, number: int, channel: Channel, buckets: int) -> IncomingPush:
-        """Register a connection. Close its broken predecessor on this lane, and wait until that has stopped writing."""
+        """Register a new connection for a lane, and return the worker's incoming push.
+
+        The lane's previous connection is closed, and this waits until its thread has stopped writing into the buffers.
+        """
         with self._lock:
             incoming = self._incoming.setdefault((group, worker), IncomingPush(buckets, self.count))
             before = self._open.get((group, worker, number))
@@ -242,7 +249,7 @@ class WorkerConnection:
         return self.connections.membership.awaits_replacement()
 
     def _reply(self, request: Request, timeout: float) -> None:
-        """Have a request ordered, and send its outcome and the parameters."""
+        """Pass a complete request to `Ordering`, wait for its outcome, and send that and the parameters."""
         ordering = self.connections.ordering
         if request.arrived is not None:
             ordering.arrived(self.group, request.arrived)
