@@ -70,7 +70,7 @@ class StatusWriter:
         return None
 
     async def backoff(self, training: Object, now: float) -> float:
-        """Return the seconds to skip a training that others keep editing, and post an event about it."""
+        """Return the seconds to wait before reconciling a training that others keep editing, and post an event once."""
         key = Key.of(training)
         wait = self._edits.wait(training, self._cache.pod_edits(key))
         if wait and self._edits.should_report(key):

@@ -25,7 +25,7 @@ TOLERANCE = 1e-2  # Relative. TensorFloat-32, which some images turn on, keeps t
 
 
 def own_device() -> torch.device:
-    """Return this worker's accelerator, or else the CPU. Apple's has no collectives, so it is not used."""
+    """Return this worker's accelerator, or else the CPU. Apple's MPS is not used, because it has no collectives."""
     device = torch.accelerator.current_accelerator(check_available=True)
     if device is None or device.type == "mps":
         return torch.device("cpu")

@@ -61,8 +61,9 @@ def _train_with_fsdp(trial: Trial, _: ProcessSettings) -> None:
 
 
 def _train_and_kill(trial: Trial, launch: ProcessSettings) -> None:
-    """Train with paceline.distribute() and kill one worker after a checkpoint, so that all workers restart. torch's
-    default process group exists beside the ring's, as it does with the integrations.
+    """Train with paceline.distribute() and kill one worker after a checkpoint, so that all workers restart.
+
+    The default process group of torch exists beside the ring's, as it does with the integrations.
     """
     model, optimizer = paceline.distribute(trial.model, trial.optimizer())
     loader = paceline.shard(DataLoader(trial.data.flatten(0, 1)))  # type: ignore[arg-type]

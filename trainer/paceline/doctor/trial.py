@@ -93,7 +93,10 @@ def _loss(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
 
 
 def _train_alone(data: torch.Tensor) -> nn.Module:
-    """Return the reference. It uses no optimizer, because Paceline watches those that are not distributed."""
+    """Train the reference model on all data in this process, and return it.
+
+    The update is written by hand, because Paceline checks every optimizer that is not distributed.
+    """
     model = _network()
     parameters = list(model.parameters())
     for batch in data:

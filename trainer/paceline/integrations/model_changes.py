@@ -12,7 +12,7 @@ MODULE_FLAGS = ("training", "track_running_stats")
 
 
 class ModelChanges:
-    """The differences between a model with its optimizers, and what the script had built when this was created."""
+    """The changes to a model and its optimizers, such as freezing and pruning, since this object was created."""
 
     def __init__(self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._model = model
@@ -35,7 +35,7 @@ class ModelChanges:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Make those of the changes that the model lacks."""
+        """Apply the saved pruning masks, parameter groups, frozen parameters and module flags to the model."""
         for name, mask in state["masks"].items():
             path, _, key = name.rpartition(".")
             module = self._model.get_submodule(path)

@@ -21,7 +21,7 @@ class OtherModels:
         self._changed = set[str]()
 
     def watch(self) -> None:
-        """Take the current values for those that the script sets by itself, unless this was called before."""
+        """Take the models' current values as the baseline, which is not saved. Later calls do nothing."""
         if self._watcher is None:
             self._names = list(self._tensors())
             self._watcher = TensorWatcher(self._watched)

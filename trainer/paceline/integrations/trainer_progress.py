@@ -145,7 +145,10 @@ class TrainerProgress:
         }
 
     def _fit_budget(self, saved: Mapping[str, Any]) -> None:
-        """Make the training end where its arguments say, although Trainer assumes that all epochs are equally long."""
+        """Correct the Trainer's step or epoch limit after a resume in which the steps per epoch have changed.
+
+        Trainer assumes that all epochs are equally long, and would not end where its arguments say.
+        """
         length = self._steps_per_epoch
         if length is None:
             return
@@ -170,7 +173,10 @@ class TrainerProgress:
         return [f"{type(owner).__name__}.{name}" for owner, name in hooks if is_custom(owner, name)]
 
     def _forget_missing_best(self) -> None:
-        """Forget a best checkpoint that is gone, as Trainer's own resume does. A replacement agrees with the others."""
+        """Forget the best checkpoint if its folder is gone, as Trainer's own resume does.
+
+        A replacement worker keeps it, so that its state stays equal to the other workers'.
+        """
         state = self._trainer.state
         best = state.best_model_checkpoint
         if best is not None and not os.path.isdir(best) and not environment.training().launch.incarnation:

@@ -15,7 +15,7 @@ BETWEEN_STEPS = 40
 
 
 def lower_quartile(values: Iterable[float]) -> float:
-    """Return the value a quarter of the way up. Unlike the median, it is healthy even if most workers are not."""
+    """Return the lower quartile. Unlike the median, it is a healthy worker's value even if most workers are slow."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 4]
 

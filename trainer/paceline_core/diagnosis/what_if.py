@@ -109,9 +109,9 @@ def _compute_excess(
 
 
 def _shares_of_delay(late: list[float]) -> list[float]:
-    """Divide the latest worker's delay: each moment is shared equally by the workers that were still busy in it.
+    """Divide the latest worker's delay among the workers: each moment is shared by those that were still busy.
 
-    These are the Shapley values. Two equally slow workers each cost half, although curing one alone saves nothing.
+    These are the Shapley values. Two equally slow workers each cost half, although fixing one alone saves nothing.
     """
     shares = [0.0] * len(late)
     order = sorted((index for index, seconds in enumerate(late) if seconds > 0), key=late.__getitem__)
@@ -137,7 +137,7 @@ def _by_cause(costs: list[float], excess: Mapping[FindingCause, list[float]]) ->
 
 @dataclass
 class Losses:
-    """The sum of many steps' `StepLosses`. The lists are indexed by rank."""
+    """The lost time of many steps: the sum of their `StepLosses`. The lists are indexed by rank."""
 
     excess: dict[FindingCause, list[float]]
     squares: dict[FindingCause, list[float]]  # Of the excess, to tell a slow worker from chance.

@@ -10,7 +10,7 @@ K = TypeVar("K", bound=Hashable)
 
 
 class Waits:
-    """The workers that make no progress, divided by what the evidence says about each."""
+    """A classification of a stalled job's workers into those that wait, are behind, or have finished."""
 
     def __init__(self, workers: Sequence[Process]) -> None:
         self.positions = {each: position for each in workers if (position := each.position) is not None}
@@ -27,7 +27,7 @@ class Waits:
         self._workers = workers
 
     def stuck(self) -> list[Process]:
-        """Return the workers that stand still without waiting for another."""
+        """Return the workers that make no progress although they do not wait for another worker."""
         others = {each: position for each, position in self.positions.items() if each not in self.waiting}
         silent = [each for each, position in others.items() if position.is_silent and position.waiting is None]
         busy = [each for each, position in others.items() if position.waiting is False]
@@ -42,7 +42,7 @@ class Waits:
         return list(others) if is_clear and self.is_complete else []
 
     def differing(self) -> dict[str, list[Process]]:
-        """Return the workers by their operation, for the first collective that they disagree about."""
+        """Find the first collective in which the workers' operations differ, and return the workers by operation."""
         calls = defaultdict[tuple[int, str], dict[Process, str]](dict)
         for worker in self._workers:
             for group, number, operation in worker.traffic.recent:
@@ -51,7 +51,7 @@ class Waits:
 
 
 def grouped(keys: Mapping[Process, K]) -> dict[K, list[Process]]:
-    """Return the processes of each key, the smallest group first."""
+    """Group the processes by their keys, and return the groups, the smallest first."""
     groups = defaultdict[K, list[Process]](list)
     for process, key in keys.items():
         groups[key].append(process)

@@ -1,4 +1,4 @@
-"""Say when a job and its launcher do not fit together. `paceline run` and the operator share these messages."""
+"""Messages for a command that does not suit its launcher. `paceline run` and the operator share them."""
 
 import re
 
@@ -49,7 +49,7 @@ OTHER_GPU_ERROR = re.compile(r"out of memory|driver|GpuMissing|GPU is lost|No (?
 
 
 def before_joining(output: str, hides_gpus: bool, coordinator_port: int | None = None) -> str | None:
-    """Return the likely cause of a worker's failure before it joined, if that is Paceline's own launcher.
+    """Return a hint if Paceline's own launcher probably made a worker fail before it joined, or else None.
 
     `output` is its error or the end of its log. `hides_gpus` means that it saw only some of its machine's GPUs.
     `coordinator_port` is given if the coordinator listens on the worker's machine.

@@ -13,7 +13,7 @@ OWN = PREFIX + "OWN_"
 
 
 def references(defaults: Collection[str]) -> dict[str, str]:
-    """Return the variables to put before those of a container that has these defaults."""
+    """Return `env` entries that save the user's `envFrom` values. Put them before the operator's `defaults`."""
     return {OWN + name: f"$({name})" for name in NAMES if name in defaults}
 
 

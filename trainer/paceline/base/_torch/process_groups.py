@@ -69,7 +69,7 @@ class DefaultGroup:
     def initialize(
         self, backend: str, store: Any, rank: int, size: int, timeout: timedelta, device: torch.device
     ) -> None:
-        """Call init_process_group as if it had never been called in this process."""
+        """Call init_process_group, after resetting the state that earlier calls have left in torch."""
         if compat.find(GROUP_COUNT) is not None:
             dist.distributed_c10d._world.group_count = 0  # It is part of the store keys, and counts failed attempts.
         if sys.excepthook is self._torch_excepthook:  # Each call wraps the hook, so undo the previous one.

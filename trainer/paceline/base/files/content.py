@@ -15,7 +15,7 @@ class Content(NamedTuple):
 
     @classmethod
     def of(cls, data: Piece) -> "Content":
-        """Return the content of a file that is already in memory."""
+        """Create a `Content` from bytes that are already in memory."""
         view = memoryview(data)
         return cls(len(view), lambda: (view[start : start + PIECE] for start in range(0, len(view), PIECE)))
 

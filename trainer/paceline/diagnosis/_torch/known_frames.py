@@ -30,7 +30,7 @@ STARTS_LOADER |= {f"{STATEFUL_ITERATOR}.{name}" for name in ("__init__", "_shutd
 
 
 def name(site: Site) -> str:
-    """Return a frame's name as these tables have it."""
+    """Return a frame's name as `module:function`, the form that this module's tables use."""
     return f"{site.module}:{site.function}"
 
 

@@ -40,7 +40,7 @@ class SameLoss:
         return self._over
 
     def stop(self) -> None:
-        """Compare no more, because workers are meant to share their batches."""
+        """Stop comparing losses, because the workers are meant to share their batches."""
         self._over = True
 
     def averaged(self) -> None:

@@ -87,7 +87,10 @@ class LockstepMatching:
 
 
 def _with_transit(step: Mapping[int, Work], arrivals: Mapping[int, float]) -> dict[int, Work]:
-    """Charge a gradient that arrived later than its worker's own work explains to that worker's link."""
+    """Return each worker's `Work`, with an unexplained delay of its gradient moved from waiting to its link time.
+
+    A delay is unexplained if the gradient arrived later than the worker's own work accounts for.
+    """
     delays = {worker: arrivals[worker] - work.own for worker, work in step.items()}
     usual_delay = statistics.median_low(delays.values())
     usual_arrival = statistics.median_low(arrivals.values())

@@ -9,7 +9,7 @@ from paceline_core.diagnosis.measurements import WorkerFacts
 
 
 class WorkerMemory:
-    """The memory of one training's workers. Its owner's lock covers it."""
+    """The latest memory use of one training's workers. The caller must hold its own lock."""
 
     def __init__(self, instruments: metrics.Instruments) -> None:
         self.latest: dict[int, memory.MemoryStatus] = {}

@@ -69,8 +69,7 @@ class RecentSteps:
         return {p: max(0.0, s) / len(self) for p, s in zip(PHASES, self._sums[2:], strict=False)} if self._steps else {}
 
     def fill(self, entry: WorkerStatus) -> None:
-        """Set the time between steps, garbage collection time, input size and throughput in a worker's /status entry.
-        """
+        """Set the time between steps, garbage collection time, input size and throughput in a /status entry."""
         if not self._steps:
             return
         between, paused, size, samples = (max(0.0, total) / len(self) for total in self._sums[-len(MORE) :])

@@ -62,8 +62,7 @@ class StartFiles:
         return [*(record for rank, record in blocked.items() if rank is not None), *fresh]
 
     def leads(self) -> bool:
-        """Return True if this observer should report on the start, because it has the lowest rank or no rank is known.
-        """
+        """Return True if this observer should report on the start: it has the lowest rank, or no rank is known."""
         ranks = [
             (file.record.rank, name)
             for name, file in self._files.items()

@@ -68,7 +68,10 @@ class Publisher:
 
 
 def reset(root: Path) -> None:
-    """Create the run folder, or stop showing an earlier job's outcome in it. That stays in its attempt's folder."""
+    """Create the run folder, or remove an earlier job's result from its top level.
+
+    That result stays in its attempt's folder.
+    """
     root.mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
     if not _is_foreign(root):
         (root / RESULT).unlink(missing_ok=True)
@@ -83,7 +86,11 @@ def note_start(root: Path, note: str | None) -> None:
 
 
 def amend(root: Path, conclusion: Conclusion) -> bool:
-    """Correct a result that was written before a later failure. Return False if no rank was measured."""
+    """Update the written result with a later failure.
+
+    Return False if no rank was measured. The result changes only if it said Succeeded, or its cause was unknown and is
+    known now.
+    """
     with suppress(SpecError, ValueError):
         if (folder := ObservedRun.of(root).folder) == root:
             return False

@@ -16,10 +16,11 @@ WITNESS_SECONDS = 0.3
 
 
 class WrappedCommand:
-    """A running command that has this process's files, terminal and process group. Raises OSError.
+    """A running command that shares this process's files, terminal and process group. The constructor raises OSError.
 
     A terminal or a scheduler signals every process, whereas `kill` and Kubernetes signal only this one. A second signal
-    would interrupt the command's clean-up, so one is forwarded only if an idle child, the witness, has not had it too.
+    would interrupt the command's cleanup. So an idle child process, the *witness*, shows whether a signal went to all
+    processes, and the signal is forwarded only if the witness did not get it.
     """
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -63,7 +64,7 @@ def die_with_parent() -> None:
 
 
 def die_of(number: int) -> None:
-    """End this process with a signal, without a core dump. This returns in a container's first process."""
+    """Kill this process with a signal, without a core dump. In a container's PID 1, which ignores it, this returns."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with suppress(OSError):
         signal.signal(number, signal.SIG_DFL)

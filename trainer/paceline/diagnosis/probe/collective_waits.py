@@ -75,7 +75,7 @@ class CollectiveWaits:
 
     @fail_safe("waits for collectives")
     def end(self, is_listed: bool = True) -> None:
-        """End a timed wait. If it `is_listed`, the step keeps its stack."""
+        """End a timed wait. With `is_listed`, the caller's stack is recorded with the wait."""
         seconds = time.perf_counter() - self._began
         stack = self._stacks.read_own() if is_listed else ()
         if self._clock.is_on_device:

@@ -1,4 +1,4 @@
-"""Count a script's calls of models that communicate, by line, so that a hang can be traced to where ranks parted."""
+"""Count the forward passes of DDP and FSDP models by calling line, to find where ranks diverged before a hang."""
 
 import sys
 from functools import cache
@@ -11,7 +11,7 @@ from paceline_core.failures.states import MAX_CALL_SITES, ForwardCalls
 
 
 class ForwardCallLog:
-    """The calls of one process. The training thread records them, and any thread may read them."""
+    """The counts of one process's forward passes. The training thread records them, and any thread may read them."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -52,7 +52,7 @@ def of_process() -> ForwardCallLog:
 
 
 def _communicates(module: torch.nn.Module) -> bool:
-    """Return True for a model in DDP or FSDP. FSDP is slow to import, so it counts only if the script has."""
+    """Return True for a model in DDP or FSDP. FSDP is checked only if the script has imported it, which is slow."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     sharded = [getattr(fsdp, name, ()) for name in ("FSDPModule", "FullyShardedDataParallel")]
     return isinstance(module, (DistributedDataParallel, *sharded))

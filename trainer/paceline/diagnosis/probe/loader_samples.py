@@ -74,7 +74,7 @@ class LoaderSamples:
 
 
 def _answer(worker: socket.socket, thread: int) -> None:
-    """Answer each request with the frames below torch's loop, unless that waits for work."""
+    """Answer each request with this loader process's stack below torch's worker loop, unless the loop is idle."""
     with suppress(Exception):  # The findings then name the line that waits for the batch.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         reader = StackReader(thread)

@@ -65,7 +65,7 @@ class Probe:
 
     @classmethod
     def on(cls, machine: MachineState, after_step: Sequence[Callable[[int], None]], samples_stacks: bool) -> Self:
-        """Create a probe for a process that Paceline did not start as a worker, so it has no `--slow` delay."""
+        """Create a probe with default settings, which needs no launch settings and injects no `--slow` delay."""
         clock = PhaseClock()
         sampler = StackSampler(clock)
         if samples_stacks:

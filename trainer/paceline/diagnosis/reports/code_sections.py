@@ -77,7 +77,10 @@ def grown_lines(first: ComparedRun, run: ComparedRun) -> Section | None:
 
 
 def _pairs(before: CodeView, after: CodeView) -> Iterator[tuple[SampledLine | None, SampledLine]]:
-    """Pair each line with its earlier self. One that an edit has moved is recognized by its function and its call."""
+    """Pair each line in `after` with the same line in `before`, or with None.
+
+    A line that an edit has moved is recognized by its function and its call.
+    """
     earlier = {(line.location, line.call): line for line in before.lines}
     unmoved = [(earlier.pop((line.location, line.call), None), line) for line in after.lines]
     left = list(earlier.values())

@@ -152,6 +152,6 @@ def skip_trained_batches(trainer: Any) -> None:
 
 
 def end_restart(trainer: Any, state: dict[str, Any]) -> None:
-    """Make the rest of a resumed epoch like any other. Lightning would not step a plateau scheduler at its end."""
+    """End Lightning's restarting state in a resumed epoch, in which it would not step a plateau scheduler."""
     trainer.fit_loop.on_iteration_done()
     trainer.fit_loop.epoch_loop.on_load_checkpoint(state["epoch_loop.state_dict"])

@@ -1,7 +1,6 @@
-"""Support running on the Python that is bundled with a pod's copy of Paceline. images/runtime/own_python.py builds that
-Python.
+"""Support running on the Python that is bundled with a pod's copy of Paceline.
 
-This module imports only the standard library.
+images/runtime/own_python.py builds that Python. This module imports only the standard library.
 """
 
 import os

@@ -72,10 +72,10 @@ class RemoteTable(Protocol):
         """Notice writes through a view of the result of `whole`."""
 
     def refuse_replacement(self) -> None:
-        """Raise UsageError."""
+        """Raise the UsageError that says that the table's weight must not be replaced."""
 
     def refuse_autograd(self) -> None:
-        """Raise UsageError."""
+        """Raise the UsageError that says that gradient hooks and torch.autograd.grad do not reach the table."""
 
 
 class RemoteWeight(torch.Tensor):
@@ -142,7 +142,7 @@ class RemoteWeight(torch.Tensor):
 
     @property
     def data(self) -> torch.Tensor:
-        """Return the table without its gradient."""
+        """Return an alias of the table that is not a parameter, as `Tensor.data` does."""
         alias = RemoteWeight(self.table, self, self.device, is_parameter=False)
         alias._replaced = self._replaced
         return alias
@@ -161,7 +161,7 @@ class RemoteWeight(torch.Tensor):
             torch.Tensor.data.__set__(self, moved)  # type: ignore[attr-defined]
 
     def detach(self) -> torch.Tensor:
-        """Return all rows, or a reference to a table that no worker may hold."""
+        """Return all rows, detached. For a table that no worker may hold in full, return the alias `data`."""
         return self._whole().detach() if self.table.has_values else self.data
 
     def numpy(self, *, force: bool = False) -> Any:

@@ -143,7 +143,7 @@ class FrozenFiles:
         return part
 
     def retake(self, part: FrozenPart, newer: Tensors, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
-        """Return a whole model's part with those of the `newer` tensors that belong to it."""
+        """Return `part` taken again with the `newer` values of its tensors, or unchanged if none is newer."""
         if newer.keys().isdisjoint(part.tensors):
             return part
         return self.take(FrozenFile(part.name, {key: newer.get(key, each) for key, each in part.tensors.items()}), copy)

@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class Writable(Protocol):
-    """A copy of one process's share of one optimizer group, with these fields of `Part`."""
+    """A copy of one process's share of one optimizer group, ready to be written. `Part` describes the fields."""
 
     step: int
     pair: int
@@ -185,7 +185,7 @@ class PartWriter:
 
 
 def attempt(copied: Callable[[], T]) -> T | str:
-    """Copy a part now, or return why that failed. The training then continues without this checkpoint."""
+    """Return the result of `copied()`, or the reason why it failed, in which case the checkpoint is skipped."""
     try:
         return copied()
     except Exception as error:  # For example, out of memory.

@@ -47,8 +47,8 @@ class UntrainedWatcher:
     def found(self, is_computed: bool, most: float = math.inf) -> dict[int, torch.Tensor]:
         """Return the changed tensors by index.
 
-        Once the next step `is_computed`, buffers are left out, because its forward pass may have changed them. If the
-        result exceeds `most` bytes, it holds only the tensors whose values certainly differ.
+        `is_computed` says that the next step's forward pass has run, which may have changed buffers, so they are left
+        out. If the result exceeds `most` bytes, it holds only the tensors whose values certainly differ.
         """
         found = self._watcher.changes()
         tensors = self._current()

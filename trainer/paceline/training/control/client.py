@@ -151,7 +151,7 @@ class ControlClient:
     def leave(self, steps: int | None = None) -> None:
         """Send what is queued, report that this worker is done, and disconnect.
 
-        `steps` is this worker's step count, for strategies in which the workers' counts may differ.
+        `steps` is this worker's step count. It is passed with parameter servers, where the workers' counts may differ.
         """
         self._stop.set()
         self._wake.set()

@@ -45,7 +45,7 @@ class Checksums(Message, frozen=True):
 
 
 class Report(Message, frozen=True):
-    """What a worker has measured since its last report."""
+    """A message with the steps and values that a worker has measured since its last report."""
 
     steps: list[ReportedStep] = msgspec.field(name="rows")
     values: dict[str, Number] = msgspec.field(name="reported")  # From paceline.report().

@@ -23,7 +23,7 @@ ENDED_EARLY = (
 
 @dataclass(frozen=True)
 class Share:
-    """What one worker had done when its script ended. `steps` includes those of its predecessors."""
+    """The number of steps that one worker and the workers it replaced had made when its script ended."""
 
     steps: int
     total_steps: int | None

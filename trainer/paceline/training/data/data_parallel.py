@@ -28,7 +28,7 @@ class DataParallel:
         return (int(rank), int(size)) if size else self._own
 
     def set(self, rank: int, size: int) -> None:
-        """Take the values of a distributed model. Warn if the script has already got others."""
+        """Set the data-parallel rank and size of a distributed model. Warn if the script has read other values."""
         was_read = self._was_read
         if (rank, size) != self.read():
             os.environ[VARIABLE] = f"{rank}/{size}"

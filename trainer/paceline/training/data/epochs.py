@@ -223,8 +223,7 @@ class Epochs:
         return skipped
 
     def script_epoch(self) -> int:
-        """Return the next epoch's number as the script's loop counts it, without those that `skip_completed` skipped.
-        """
+        """Return the next epoch's number as the script's loop counts, without the epochs `skip_completed` skipped."""
         return self.next_epoch() - self._passed
 
     def started(self, epoch: int) -> int:
@@ -333,8 +332,7 @@ class Epochs:
         return iteration_inference.trains_after_end(iteration, any(other.open() for other in others))
 
     def _note(self, trained: Iteration) -> None:
-        """Record which of an epoch's iterations the script trains on, as opposed to those that only peek or evaluate.
-        """
+        """Record which of an epoch's iterations the script trains on, rather than only peeks at or evaluates."""
         if trained.group_size is not None:
             self._group_size = trained.group_size
         self._looks.pop(trained.epoch, None)

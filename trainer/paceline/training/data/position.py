@@ -40,12 +40,15 @@ class Iteration:
 
     @property
     def is_left_before_a_step(self) -> bool:
-        """Return True if it was left early, before any step."""
+        """Return True if the script broke out of this iteration before making any step."""
         return not self.open and self.steps_within == 0 and not self.is_exhausted
 
     @property
     def turned(self) -> int:
-        """Return where a cycle over this ended iteration is, assuming the same number of batches per step."""
+        """Return the index of the batch that an `itertools.cycle` over this ended iteration has reached.
+
+        This assumes that every step uses the same number of batches.
+        """
         if self.steps_within is None or not self.length:
             return 0
         again = (self.steps - self.steps_within) * self.yielded_here // max(1, self.steps_within - self.is_resumed)

@@ -68,7 +68,7 @@ class StepCounts:
         self._open: dict[int, StepLoop] = {}
 
     def begin(self, dataset: int, loop: "StepLoop") -> None:
-        """Record a loop's start. One within another over the same dataset is an evaluation, and does not count."""
+        """Record a loop's start. A loop nested in another over the same dataset is an evaluation, and is ignored."""
         self._open.setdefault(dataset, loop)
 
     def end(self, dataset: int, loop: "StepLoop", next_epoch: int) -> None:
@@ -86,7 +86,7 @@ class StepCounts:
         return {str(dataset): progress.to_stored() for dataset, progress in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Keep the ended loops. The open one has read its progress from the snapshot before it started."""
+        """Restore the record of the ended loops. The open loop has already read its progress from the snapshot."""
         for dataset, progress in state.items():
             self._ended[int(dataset)].update(progress["ended"])
 

@@ -68,7 +68,7 @@ class DueSnapshot:
         return None if may_evaluate and not self.pending.is_last else self.send()
 
     def iteration_left(self, dataset: int, iteration: Iteration) -> None:
-        """Handle a `break` in a loop over batches. Without a declared loop, nothing marks a later instant."""
+        """Handle a `break` in a loop over batches. Without paceline.epochs, the snapshot is captured now."""
         if self.pending is None or self._data is not None or self._data_sets.training() or self._is_final:
             return
         self._note_left_epoch(dataset, iteration.given)

@@ -13,7 +13,7 @@ class Structure(Protocol):
         """Return the changes."""
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Make those of the changes that the model lacks."""
+        """Apply the saved changes that the model does not have yet."""
 
     def is_complete(self) -> bool:
         """Return True if `load_state_dict` would rebuild the current tensors and groups."""

@@ -85,7 +85,7 @@ def differences(saved: RunRecord, now: RunRecord) -> Iterator[str]:
 
 
 def _ending(saved: RunRecord) -> Iterator[str]:
-    """Yield what the saved run did after the checkpoint's step, and the resumed one does not."""
+    """Yield a sentence for each thing that the saved run did after its checkpoint and the resumed run will not."""
     if saved.left_loop:
         yield "the script had left its loop early, and the loop continues now"
     if saved.left_epoch_after is not None:

@@ -38,7 +38,10 @@ class Spacing:
         return (self.dataset, self.epoch) == (dataset, iteration.epoch)
 
     def is_shifted_by_restart(self, iteration: Iteration) -> bool:
-        """Return True if an update now keeps the spacing in the script's own count, but not in the epoch's."""
+        """Return True if an update now is misplaced because the script's batch index restarted from 0 at the resume.
+
+        The update then keeps the saved spacing in the script's count of batches, but not in the epoch's.
+        """
         if self.gaps < MIN_GAPS or iteration.given <= iteration.yielded_here or iteration.rest:
             return False
         fits_epoch = (iteration.given - self.given) % self.stride == 0

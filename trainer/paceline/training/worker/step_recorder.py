@@ -57,7 +57,7 @@ class StepRecorder:
 
     @property
     def replays_all(self) -> bool:
-        """Return True if this process must take no snapshot that only time makes due."""
+        """Return True if this process must take no periodic snapshots, so that its replacement replays many steps."""
         return self._is_victim and self._plan.replay_until is not None
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
@@ -71,7 +71,10 @@ class StepRecorder:
             self._epoch = iteration.epoch
 
     def snapshot_sent(self, checkpoint: int) -> None:
-        """In the victim, wait for the first checkpoint. A restart without one would repeat the run from its start."""
+        """Wait for the first checkpoint, in the worker that is to be killed.
+
+        Without one, the restart would repeat the run from its start.
+        """
         if self._is_victim and self._steps_to_kill is None:
             while not self._store.ending(checkpoint, ends=False)[0]:
                 time.sleep(POLL_SECONDS)

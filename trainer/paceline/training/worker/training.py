@@ -377,8 +377,7 @@ class Training:
     # The methods that ShardedLoader calls.
 
     def correct_total_steps(self, added: int) -> None:
-        """Correct the `total_steps` passed to `distribute` by `added`, when a resumed run's epochs have a new length.
-        """
+        """Correct the `total_steps` given to `distribute` by `added`, when a resumed run's epoch length changed."""
         self._telemetry.total_correction.steps = added
 
     def count_samples(self, count: int) -> None:

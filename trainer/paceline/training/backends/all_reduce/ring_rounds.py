@@ -34,7 +34,7 @@ class Summand:
     squares: float = 0.0  # If `watches` is set, the source's sum of squares, without pieces too small to matter.
 
     def watch(self, piece: Any) -> None:
-        """Count a NumPy view of a piece of the source, before it is overwritten."""
+        """Add a piece of the source to the sum of squares for `is_finite`, before the piece is overwritten."""
         if self.watches and not _is_below_two(piece):
             values = torch.from_numpy(piece)  # NumPy's dot product would start threads of its own.
             self.squares += torch.dot(values, values).item()

@@ -115,7 +115,10 @@ class WholeState:
         self._states = []
 
     def _checksums(self, number: int) -> object:
-        """Sum a group's values. Accelerate replaces the optimizer's tensors with equal ones, which is no change."""
+        """Return the shapes and checksums of a group's tensors, to detect changes.
+
+        Values are compared instead of identities, because Accelerate replaces the optimizer's tensors with equal ones.
+        """
         group = self._groups[number]
         model = stored([*group.model.named_parameters(), *group.model.named_buffers()]).values()
         states = (group.optimizer.state.get(parameter, {}).values() for parameter in group.parameters)

@@ -28,7 +28,7 @@ Buffer = NDArray[numpy.uint8]
 
 
 class Rows(NamedTuple):
-    """Some rows of one bank, or their gradients."""
+    """Some rows of one bank (a group of tables with the same width and dtype), or their gradients."""
 
     ids: Ids
     values: torch.Tensor
@@ -97,7 +97,7 @@ def decode_push(data: Buffer, banks: Sequence[Bank], servers: int) -> RowPush:
 
 
 def as_rows(data: Buffer, bank: Bank) -> torch.Tensor:
-    """Return a view of bytes as rows of a bank."""
+    """View bytes as embedding rows, with the width and dtype of this group of tables."""
     dtype = getattr(torch, bank.dtype)
     if not len(data):
         return torch.empty(0, bank.width, dtype=dtype, device="cpu")

@@ -16,7 +16,10 @@ PART_OF_THE_WORKERS = (
 
 
 class Held(NamedTuple):
-    """A tensor of the training. `number` decides which replica saves it, and is None if each worker has its own."""
+    """A tensor to save or restore.
+
+    `number` selects the replica that saves it, or is None if every worker saves its own.
+    """
 
     tensor: torch.Tensor
     number: int | None

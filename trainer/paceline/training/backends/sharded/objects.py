@@ -82,7 +82,11 @@ class ModelTensors:
         return state_values.mapped(saved, create)
 
     def _original(self, path: ValuePath, tensor: torch.Tensor) -> tuple[int, str] | None:
-        """Return the model's tensor with this layout that has the tensor as its state, or whose name ends its path."""
+        """Return the key of the model's tensor whose layout `tensor` follows, or None.
+
+        That is the parameter whose optimizer state it is, or a tensor whose name ends `path`. The two layouts must be
+        equal.
+        """
         parts = sharding.own_name(".".join(map(str, path))).split(".")
         named = ((group, ".".join(parts[start:])) for start in range(len(parts)) for group in self._groups)
         known = (key for key in (self._by_id.get(id(tensor)), *named) if key is not None and key in self._tensors)

@@ -10,7 +10,10 @@ NOBODY = -1  # A worker that resumes from a snapshot of this rank gets other ran
 
 
 def choose(fetched: bytes, restored: Restored, rank: int, data_ranks: list[int], world_size: int) -> bytes:
-    """Return this worker's snapshot. In another mesh, it lacks the digests of the first run's optimizer shards."""
+    """Return the snapshot that this worker resumes from.
+
+    If the mesh has changed, the digests of the initial optimizer state are removed, because they describe other shards.
+    """
 
     def state_of(worker: int) -> bytes:
         return fetched if worker == rank else restored.worker_state(worker)

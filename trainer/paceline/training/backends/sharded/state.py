@@ -54,7 +54,7 @@ class ShardedState:
         return []
 
     def release(self) -> None:
-        """Drop those copies."""
+        """Free the copies of the buffers that `checkpoint_due` made."""
         self._buffers = []
 
     def plan(self, group: ShardedOptimizer) -> None:
@@ -268,7 +268,10 @@ def _state_tensors(group: ShardedOptimizer) -> dict[str, Held]:
 
 
 def _own_unless_sharded(tensor: torch.Tensor, number: int) -> int | None:
-    """Return the `number` of a Held. Nothing keeps an ordinary buffer, such as BatchNorm's, equal on all workers."""
+    """Return `number` for a DTensor, and otherwise None, so that every worker saves its own copy.
+
+    Nothing keeps an ordinary buffer, such as BatchNorm's, equal on all workers.
+    """
     return number if sharding.is_dtensor(tensor) else None
 
 

@@ -68,7 +68,7 @@ class StoreGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> NoReturn:
-        """Raise UsageError. A DeviceMesh asks for the name, by which it would use the group for large tensors."""
+        """Raise UsageError. Only a DeviceMesh asks for the name, and it would send large tensors through this group."""
         raise UsageError(NO_MESH)
 
     def barrier(self, opts: Any = None) -> Any:

@@ -109,7 +109,7 @@ class Agreement:
         return max(position.exchanges[group] for position in self._known.values())
 
     def ask_after(self) -> int:
-        """Return the step after which the most advanced workers next ask whether to save."""
+        """Return the step after which the most advanced workers next ask the coordinator whether to save."""
         return max(self._known.values(), key=lambda position: sum(position.updates)).ask_after
 
     def resharding(self) -> Resharding | None:

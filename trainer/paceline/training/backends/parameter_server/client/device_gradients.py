@@ -19,7 +19,7 @@ COLUMNS = 251  # Sums per fingerprint. It is a prime, so that the elements of a 
 
 
 class Checked(NamedTuple):
-    """Whether a gradient differs from its fingerprint, and the indices of the parameters with non-finite gradients."""
+    """The result of checking gradients: whether any has changed, and the parameters whose gradients are not finite."""
 
     has_changed: bool
     not_finite: list[int]

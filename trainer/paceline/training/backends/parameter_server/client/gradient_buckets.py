@@ -50,7 +50,10 @@ class Stamp:
         self._fingerprints = _fingerprints(gradients) if pieces is None else []
 
     def is_untouched(self, gradients: Sequence[torch.Tensor | None]) -> bool:
-        """Return True if these are the same tensors, and torch has counted no change. It counts no unscaling."""
+        """Return True if these are the same tensors, with the same addresses and version counters.
+
+        A GradScaler's unscaling does not increment the counters, and so goes unnoticed.
+        """
         if any(now is not before for before, now in zip(self._gradients, gradients, strict=True)):
             return False
         # The addresses differ if the script has assigned `.grad.data`.

@@ -42,7 +42,7 @@ class RowSource(Protocol):
 
 @dataclass(eq=False)
 class Pull:
-    """The distinct rows of each bank that were requested at `version`, ordered by their `keys`."""
+    """A request for embedding rows at `version`, and its result: the distinct rows of each bank, ordered by `keys`."""
 
     version: int
     keys: Sequence[Ids]

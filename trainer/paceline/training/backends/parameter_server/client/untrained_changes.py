@@ -78,7 +78,7 @@ class UntrainedChanges:
         return self._missed
 
     def unsent(self) -> set[int]:
-        """Return the tensors whose values the servers lack, as after an earlier stage's last step."""
+        """Return the indices of the tensors with changes never sent, as after an earlier stage's last step."""
         return self.find_missed().union(self._watcher.changes().certain)
 
     def changed_at_the_end(self) -> list[int]:

@@ -164,8 +164,7 @@ class LocalExchange:
 
     @property
     def unmerged_steps(self) -> int:
-        """Return the number of local steps that are not merged into the servers' model, or 0 once the training is over.
-        """
+        """Return the number of local steps not yet merged into the servers' model, or 0 once training is over."""
         return 0 if self.is_over else self.steps - self._merged_at
 
     @property

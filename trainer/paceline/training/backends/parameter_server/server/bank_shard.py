@@ -85,7 +85,10 @@ class BankShard:
         return numpy.maximum(self._first_rows.searchsorted(ids, side="right") - 1, 0)
 
     def count_step(self, has_gradient: NDArray[numpy.bool_], settings: Mapping[str, Any]) -> list[float]:
-        """Count an update of the tables with a gradient, and return each table's rate. Both are as in the signature."""
+        """Count an update of each table that has a gradient, and return each of the bank's tables' learning rates.
+
+        `has_gradient` is indexed by the tables' numbers in the signature.
+        """
         self.steps += has_gradient[list(self.bank.tables)]
         return [self._optimizer.rate(settings, max(1, step)) for step in self.steps.tolist()]
 

@@ -218,7 +218,10 @@ class Executor:
             log.warning("worker-%d's changes after its last step are not saved: other workers made more steps", worker)
 
     def _max_trailing_updates(self) -> int:
-        """Return how many updates may follow a worker that ends with the others: two each, in flight and last."""
+        """Return how many updates may follow a worker's last step if it ends together with the others.
+
+        Each worker may have two left: one in flight, and its last.
+        """
         return 0 if self.rules.reads_parameters else 2 * len(self.outcomes.latest)
 
     def reply_buffer(self, worker: int, bucket: int) -> Bytes:

@@ -19,9 +19,9 @@ FROM_CHECKPOINT = -1  # The sender of restored untrained tensors. It is no worke
 def fill(
     executor: Executor, restored: Restored, group: int, sent: Mapping[int, Data], progress: ProgressReporter
 ) -> None:
-    """Restore a shard. `sent` are worker 0's untrained tensors, which spare shard 0 reading the same values.
+    """Restore a shard from a checkpoint. Raises CheckpointDamaged.
 
-    Raises CheckpointDamaged.
+    `sent` are worker 0's untrained tensors. Shard 0 does not read those that already have the checkpoint's values.
     """
     shard = executor.shard
     signature = shard.signature

@@ -66,7 +66,7 @@ class RowHistory:
 
 
 def undo(updates: Sequence[Overwritten], bank: int, ids: Ids, records: Records) -> None:
-    """Take the result of `RowHistory.since` back in a copy of some rows."""
+    """Revert `updates`, the result of `RowHistory.since`, in `records`, a copy of the rows with these `ids`."""
     for update in updates:
         changed = update.ids[bank]
         if len(changed):

@@ -200,7 +200,10 @@ class Shard:
         return first if culprit is None else others[culprit], parameter
 
     def mean(self, index: int, worker: int) -> memoryview:
-        """Copy a freshly averaged bucket into the buffer of `worker`, whose gradient is already summed; return it."""
+        """Copy a bucket's mean gradient into the buffer of `worker`, and return that buffer's bytes.
+
+        The worker's own gradient must already have been summed, because it is overwritten.
+        """
         buffer = self.gradients(worker)[index]
         for leaf, piece in zip(self.leaves[index], buffer.slices, strict=True):
             if leaf.grad is not None and leaf.grad.data_ptr() != piece.data_ptr():
@@ -304,7 +307,7 @@ class Shard:
         return next(group for group in self.optimizers[bucket.index].param_groups if group["index"] == number)
 
     def _counted(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
-        """Return a custom optimizer's own counters in a parameter group, such as steps. No worker sends them."""
+        """Return the counters that a custom optimizer keeps in a parameter group, such as steps. Workers lack them."""
         if self.signature.optimizer in optimizers.OPTIMIZERS:
             return {}
         group = self._group(bucket, cut)

@@ -38,7 +38,10 @@ class UntrainedTensors:
         self._held |= {number: UntrainedTensor(data, self._clock, worker) for number, data in tensors.items()}
 
     def news(self, worker: int, everything: bool = False, touched: Collection[int] = ()) -> dict[int, Data]:
-        """Return the tensors that others sent since this worker's last reply, and the `touched` ones to reset."""
+        """Return the tensors to send to a worker: those that others changed since its last reply.
+
+        The `touched` ones, which the worker changed itself, are included to reset them.
+        """
         known = self._sent_at.get(worker, -1)
         self._sent_at[worker] = self._clock
         return {
