@@ -9,7 +9,7 @@ Object = dict[str, Any]
 
 @dataclass(frozen=True)
 class Placement:
-    """A set of additions to a pod."""
+    """The labels, annotations and scheduling fields that a queue or a gang scheduler needs on a pod."""
 
     labels: Mapping[str, str] = field(default_factory=dict)
     annotations: Mapping[str, str] = field(default_factory=dict)

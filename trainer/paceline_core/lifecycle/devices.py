@@ -37,7 +37,10 @@ def visibility(workers: Workers | None, devices: str) -> dict[str, str]:
 
 
 def torchrun_layout(environment: Mapping[str, str], workers: Workers, rank: int) -> dict[str, str]:
-    """Return the variables that show a process all of its pod's GPUs, or none if it does not have one of its own."""
+    """Return the environment variables that show a process all of its pod's GPUs, as torchrun does.
+
+    Return an empty dict unless the pod has exactly one GPU per process and none of them is a MIG slice.
+    """
     devices = _listed(environment.get(POD_DEVICES, ""))
     if len(set(devices)) != workers.processes or any(name.startswith("MIG-") for name in devices):
         return {}

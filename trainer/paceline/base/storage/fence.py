@@ -65,7 +65,10 @@ class Fence:
         return Superseded(self._verdict) if self._verdict else None
 
     def poll(self, timeout: float | None = None) -> None:
-        """Read the fence, and claim it if this is its holder. Raises Superseded, or the errors of a store."""
+        """Read the fence to see whether this process was replaced. The holder also writes its claim.
+
+        Raises Superseded if it was replaced, and passes on the errors of the storage.
+        """
         if not self._has_started:
             self._start(timeout)
         elif not self._verdict and (claim := self._read(timeout)) and claim != self._own:

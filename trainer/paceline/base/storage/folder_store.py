@@ -22,7 +22,10 @@ TRANSIENT = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.ENOTC
 
 
 class FolderStore(Store):
-    """A folder, usually on a shared volume. Writes are not retried, because their errors may be the source's."""
+    """A store whose files are in a folder, usually on a shared volume.
+
+    Writes are not retried, because the error may have come from reading the data that was being written.
+    """
 
     def read(self, path: str, most: int = RECORD_BYTES) -> bytes | None:
         """Return a record, or None if it is missing."""

@@ -31,7 +31,10 @@ class SampledStack(Answer):
 
 
 class CodeView(Answer):
-    """The mean step of one worker or, if `worker` is None, of those that are not slow."""
+    """The time per step spent in each line and stack of the script, for one worker or a group of workers.
+
+    If `worker` is None, the view is of the workers that are not slow.
+    """
 
     worker: Count | None = None
     step_seconds: Seconds

@@ -79,7 +79,7 @@ class Restored:
         return restored
 
     def use_common_state(self, state: bytes | None) -> None:
-        """Have all workers resume from this state instead of their own."""
+        """Make all workers resume from `state`, instead of from the state that each of them saved."""
         self.common_state = state
 
     def follow(self, step: int) -> None:

@@ -122,9 +122,10 @@ class ShardPart:
 
 
 class ShardReader:
-    """One worker's reader of one optimizer group. `index` is that of its own rank, if the checkpoint has that rank.
+    """One worker's reader of the tensors of one optimizer group in a sharded checkpoint.
 
-    The constructor and `fill` raise CheckpointDamaged.
+    `index` lists the contents of the shard that is read first: the one that this rank saved, if the checkpoint has this
+    rank. The constructor and `fill` raise CheckpointDamaged.
     """
 
     def __init__(self, restored: Restored, pair: int, rank: int, progress: ProgressReporter) -> None:
@@ -137,7 +138,10 @@ class ShardReader:
 
     @torch.no_grad()
     def fill(self, kind: Kind, targets: Mapping[str, Target]) -> None:
-        """Load the chunks. Of a tensor that every worker saved for itself, this worker gets its own."""
+        """Copy the saved values into `targets`, from whichever shards hold them.
+
+        If every worker saved a separate copy of a tensor, this worker gets the copy that its rank saved.
+        """
         missing = {key: target.values.numel() for key, target in targets.items() if target.values.numel()}
         for ordinal in self._order:
             if not missing:

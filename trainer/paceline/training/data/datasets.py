@@ -265,9 +265,11 @@ class DataSets:
     def get(
         self, source: object, about: str, generator: torch.Generator | None, loader: object | None = None
     ) -> DataSet:
-        """Return the dataset for `source`, read in the way that `about` describes.
+        """Return the `DataSet` that tracks the progress through `source`, and create it on first use.
 
-        Each shuffling `loader` that the script holds at the same time gets its own, for example to pair samples.
+        `about` describes how the source is read, and each description has a separate `DataSet`. A second shuffling
+        `loader` that the script trains with at the same time, for example to draw pairs of samples, gets a separate one
+        too.
         """
         known = self._of(source).setdefault(about, [])
         found = next((data_set for data_set in known if not data_set.is_apart_from(loader)), None)

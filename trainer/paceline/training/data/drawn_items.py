@@ -79,7 +79,11 @@ class DrawnItems(Sampler[Any]):
         self._started_with = WHOLE
 
     def select(self, epoch: int, before: int, rest: Remainder) -> None:
-        """Have the next iteration shard `rest` of this epoch, and skip its first `before` items."""
+        """Set the epoch and the position at which the next iteration starts.
+
+        `rest` is the part of the epoch's order to divide among the workers, and `before` is the number of items to
+        skip.
+        """
         self.epoch = epoch
         self.before = before
         self.rest = rest

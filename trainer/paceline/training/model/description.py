@@ -119,7 +119,10 @@ def gradient_bytes(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def model_alone(model: torch.nn.Module) -> Signature:
-    """Return a signature with only the trained parameters, for a script that reduces gradients itself."""
+    """Describe a model's trainable parameters, with no optimizer or buffers, as a `Signature`.
+
+    This is for a script that reduces its gradients itself.
+    """
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     infos = tuple(TensorInfo(n, tuple(p.shape), str(p.dtype).removeprefix("torch.")) for n, p in trained)
     return Signature("", (), infos, (0,) * len(infos), (), (), (), {})

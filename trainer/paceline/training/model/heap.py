@@ -40,7 +40,10 @@ def map_large_blocks() -> None:
 
 @contextmanager
 def reused_temporaries(bucket_bytes: int, threads: int) -> Iterator[None]:
-    """Suspend `map_large_blocks` for an update that allocates nothing lasting. This halves the time of Adam's."""
+    """Let the allocator reuse an optimizer's temporary tensors within the block, by suspending `map_large_blocks`.
+
+    Use it only for an update that allocates nothing lasting. It halves the time of an Adam update.
+    """
     _set(M_TRIM_THRESHOLD, min(TEMPORARIES * threads * bucket_bytes, MAX_TRIM_BYTES))
     _set(M_MMAP_THRESHOLD, min(bucket_bytes + LARGE_BYTES, MAX_MMAP_BYTES))
     try:

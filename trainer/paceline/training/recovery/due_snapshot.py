@@ -47,7 +47,7 @@ class DueSnapshot:
         return self._held is not None
 
     def step_ended(self, pending: PendingSnapshot | None, is_unmarked: bool) -> None:
-        """Handle the end of a step, which may be a checkpoint's."""
+        """Record the end of a step. `pending` is the snapshot to complete, if a checkpoint was saved after it."""
         if pending is not None:
             self.pending = pending
             self._held = None

@@ -17,7 +17,10 @@ from paceline.base._torch.device import is_capturing
 
 
 class ReductionOrder:
-    """The reductions of all optimizers of one worker. `begin_wait` marks the start of a wait for the other workers."""
+    """One worker's list of gradient reductions, one per optimizer, which run in the same order on all workers.
+
+    `begin_wait` is called at the start of a wait for the other workers.
+    """
 
     def __init__(self, device: torch.device, begin_wait: Callable[[], None]) -> None:
         self._device = device

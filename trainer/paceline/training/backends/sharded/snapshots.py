@@ -29,9 +29,10 @@ def choose(fetched: bytes, restored: Restored, rank: int, data_ranks: list[int],
 
 
 def of_data_rank(fetched: bytes, state_of: Callable[[int], bytes], rank: int, data_rank: int) -> bytes:
-    """Return the snapshot of a worker that had this data-parallel rank. `fetched` is that of any worker.
+    """Return the saved snapshot of a worker that had the data-parallel rank `data_rank`, relabeled for worker `rank`.
 
-    Workers with the same batches thus get the same data position and random state, as their dropout needs.
+    Workers that train on the same batches thus get the same data position and random state, so their dropout masks
+    agree. `fetched` may be any worker's snapshot, and `state_of` reads a given worker's snapshot.
     """
     ranks = WorkerSnapshot.decode(fetched).data_ranks if fetched else None
     if not ranks:

@@ -316,7 +316,7 @@ class RingRecovery:
         return shares if len(self._groups) == 1 else replace(shares, divides=False)
 
     def _share(self) -> None:
-        """Average only over the workers that have batches of their own."""
+        """Tell the reducers which workers have batches to train on, so that gradients are averaged over only those."""
         for recovery in self._groups:
             recovery.group.reducers[0].mean_of(self._shares.contributors, self._launch.ordinal)
 

@@ -274,7 +274,7 @@ class Exchange:
 
     @property
     def skips_step(self) -> bool:
-        """Return True if the next step was already made by the lost worker."""
+        """Return True if the next step sends nothing, because this replacement worker is still catching up."""
         return self._is_early or self.steps_to_replay > 0
 
     def clip_next_step(self, max_norm: float) -> None:

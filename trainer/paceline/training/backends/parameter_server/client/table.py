@@ -113,13 +113,13 @@ class Table:
         return lookups.start_reading_ids(self.name, ids, self.rows, self._owner.readbacks)
 
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
-        """Look up rows."""
+        """Look up rows of the table, in place of `torch.nn.functional.embedding`."""
         check_options(self.name, options)
         read_ids = self.start_reading(ids)
         return self._look_up(read_ids, ids, weight, shape=(*ids.shape, self._width), padding=self._padding(options))
 
     def embedding_bag(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
-        """Look up bags of rows."""
+        """Look up and pool rows of the table, in place of `torch.nn.functional.embedding_bag`."""
         check_options(self.name, options)
         read_ids = self.start_reading(ids)
         count, read_lengths = lookups.start_reading_lengths(

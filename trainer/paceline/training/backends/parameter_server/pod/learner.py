@@ -89,7 +89,10 @@ class Learner:
         return Buffers(self._model, self._gradients, self._parameters[0].device)
 
     def sum_to_leader(self, tensor: torch.Tensor) -> Any:
-        """Start summing a tensor on `device` into the leader's. Those of the other processes become undefined."""
+        """Start adding up `tensor` over the pod's processes, with the result in the leader's tensor.
+
+        The tensor must be on `device`. Its contents become undefined in the other processes.
+        """
         options = ReduceOptions()
         options.rootRank = 0
         options.timeout = self._limit
