@@ -79,7 +79,7 @@ class Restored:
         return restored
 
     def use_common_state(self, state: bytes | None) -> None:
-        """Have all workers resume from this state instead of their own."""
+        """Make all workers resume from `state`, instead of from the state that each of them saved."""
         self.common_state = state
 
     def follow(self, step: int) -> None:
@@ -192,7 +192,7 @@ class Restored:
             raise self.skipped(str(error)) from None
 
     def skipped(self, problem: str) -> CheckpointDamaged:
-        """Have the next attempt skip this checkpoint, and return the error that ends this one."""
+        """Mark this checkpoint as damaged so that the next attempt skips it, and return the error to raise."""
         try:
             if self._leaves_note and self.place.manifest() is not None:  # It may have been pruned.
                 self.place.write(DAMAGE_NOTE, Content.of(f"{problem}\n".encode()))

@@ -47,7 +47,7 @@ class DueSnapshot:
         return self._held is not None
 
     def step_ended(self, pending: PendingSnapshot | None, is_unmarked: bool) -> None:
-        """Handle the end of a step, which may be a checkpoint's."""
+        """Record the end of a step. `pending` is the snapshot to complete, if a checkpoint was saved after it."""
         if pending is not None:
             self.pending = pending
             self._held = None
@@ -68,7 +68,7 @@ class DueSnapshot:
         return None if may_evaluate and not self.pending.is_last else self.send()
 
     def iteration_left(self, dataset: int, iteration: Iteration) -> None:
-        """Handle a `break` in a loop over batches. Without a declared loop, nothing marks a later instant."""
+        """Handle a `break` in a loop over batches. Without paceline.epochs, the snapshot is captured now."""
         if self.pending is None or self._data is not None or self._data_sets.training() or self._is_final:
             return
         self._note_left_epoch(dataset, iteration.given)

@@ -89,14 +89,17 @@ class Learner:
         return Buffers(self._model, self._gradients, self._parameters[0].device)
 
     def sum_to_leader(self, tensor: torch.Tensor) -> Any:
-        """Start summing a tensor on `device` into the leader's. Those of the other processes become undefined."""
+        """Start adding up `tensor` over the pod's processes, with the result in the leader's tensor.
+
+        The tensor must be on `device`. Its contents become undefined in the other processes.
+        """
         options = ReduceOptions()
         options.rootRank = 0
         options.timeout = self._limit
         return self._tensor_group.reduce([tensor], options)
 
     def gather_bytes(self, data: bytes) -> list[bytes]:
-        """Return every process's bytes in every process. A process that misses the step timeout counts as lost."""
+        """All-gather one byte string from each process. A process that misses the step timeout counts as lost."""
         lengths = [int(length) for length in self._gather(torch.tensor([len(data)], dtype=torch.int64, device=CPU))]
         padded = self._gather(torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8))
         return [row.numpy().tobytes()[:length] for row, length in zip(padded, lengths, strict=True)]
