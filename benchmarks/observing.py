@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import cycle, islice, permutations
 from multiprocessing.connection import Listener
@@ -26,6 +26,7 @@ STEPS = 2  # Per turn.
 WARM_UP = 12  # Turns. Paceline compares the workers' batches and weights during the first steps.
 SETTLE_SECONDS = 65
 LIMIT = 0.01
+Start = Callable[[Path, list[str]], list[str]]  # Wraps torchrun's command in another, given the job's folder.
 WRAPPERS = {
     "DDP": "model = torch.nn.parallel.DistributedDataParallel(model)",
     "FSDP2": """
@@ -72,21 +73,26 @@ def rows() -> Iterator[str]:
     yield "| script | command | step under torchrun | cost in the step | 95% interval | background, of all CPUs | limit |"
     yield "|---|---|---|---|---|---|---|"
     for name, wrap in WRAPPERS.items():
-        times, shares = _compare(wrap)
+        times, shares = compare(wrap, COMMANDS)
         for command in COMMANDS[1:]:
-            costs = sorted(own / plain - 1 for plain, own in zip(times["torchrun"], times[command], strict=True))
-            half = round(0.98 * len(costs) ** 0.5)  # The ranks that bound a median with 95% confidence.
-            low, high = costs[len(costs) // 2 - half], costs[len(costs) // 2 + half]
+            cost, low, high = relative_cost(times["torchrun"], times[command])
             yield (
-                f"| {name} | {command} | {1e3 * statistics.median(times['torchrun']):.0f} ms | {statistics.median(costs):+.2%} "
+                f"| {name} | {command} | {1e3 * statistics.median(times['torchrun']):.0f} ms | {cost:+.2%} "
                 f"| {low:+.2%} to {high:+.2%} | {shares[command] - shares['torchrun']:.2%} | {LIMIT:.0%} |"
             )
+
+
+def relative_cost(plain: Sequence[float], measured: Sequence[float]) -> tuple[float, float, float]:
+    """Return the median share by which one job's turns are longer than another's, and its 95% interval."""
+    costs = sorted(own / other - 1 for other, own in zip(plain, measured, strict=True))
+    half = round(0.98 * len(costs) ** 0.5)  # The ranks that bound a median with 95% confidence.
+    return statistics.median(costs), costs[len(costs) // 2 - half], costs[len(costs) // 2 + half]
 
 
 class Job:
     """One running job, whose workers step when they are told to."""
 
-    def __init__(self, stack: ExitStack, wrap: str, kind: str) -> None:
+    def __init__(self, stack: ExitStack, wrap: str, kind: str, start: Start | None = None) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
         listener = stack.enter_context(Listener(str(folder / "referee"), backlog=WORKERS))
         script = SCRIPT.format(wrap=wrap, address=listener.address, jobs=len(COMMANDS))
@@ -100,6 +106,8 @@ class Job:
             command = [sys.executable, "-m", "paceline.cli", "observe", f"--run-dir={folder}/run", "--", *command]
         if kind == "command":
             command = [sys.executable, "-m", "paceline.cli", "run", f"--run-dir={folder}/run", "--", *command]
+        if start is not None:
+            command = start(folder, command)
         self._thread_seconds = 0.0
         self._process = stack.enter_context(subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL))
         self._workers = [listener.accept() for _ in range(WORKERS)]
@@ -122,17 +130,19 @@ class Job:
         return self._thread_seconds + sum(sum(each.cpu_times()[:2]) for each in others)
 
 
-def _compare(wrap: str) -> tuple[dict[str, list[float]], dict[str, float]]:
+def compare(
+    wrap: str, commands: Sequence[str], starts: Mapping[str, Start] | None = None
+) -> tuple[dict[str, list[float]], dict[str, float]]:
     """Return each command's step times, and the share of all CPUs that its background work takes."""
     with ExitStack() as stack:
-        jobs = {command: Job(stack, wrap, command) for command in COMMANDS}
-        for command in COMMANDS * WARM_UP:
+        jobs = {command: Job(stack, wrap, command, (starts or {}).get(command)) for command in commands}
+        for command in commands * WARM_UP:
             jobs[command].turn()
         time.sleep(SETTLE_SECONDS)
         before = {command: job.turn() and job.other_cpu_seconds() for command, job in jobs.items()}
         start = time.monotonic()
-        times = {command: [] for command in COMMANDS}
-        for order in islice(cycle(permutations(COMMANDS)), TURNS):
+        times = {command: [] for command in commands}
+        for order in islice(cycle(permutations(commands)), TURNS):
             for command in order:
                 times[command].append(jobs[command].turn())
         available = (time.monotonic() - start) * psutil.cpu_count()

@@ -20,6 +20,7 @@ from paceline.launch.local.replica import Replica, Start
 from paceline.launch.local.restarts import RunHistory
 from paceline.launch.local.run_monitor import RunMonitor
 from paceline.launch.local.run_processes import Interrupts
+from paceline.launch.record import report_files
 from paceline_core import errors
 from paceline_core.failures import policy
 from paceline_core.failures.ends import of_exit
@@ -170,7 +171,7 @@ def test_every_caller_names_the_same_cause(name: str, tmp_path: Path, monkeypatc
 
     scene = run_pods(cluster, row.command(), row.processes, checkpoint={"everySteps": 1, "to": str(cluster)})
     monkeypatch.chdir(cluster)
-    saved = saved_reports.to_run(saved_reports.read(str(cluster / "test"))).result()
+    saved = saved_reports.to_run(report_files.read(str(cluster / "test"))).result()
     explanations["saved report"] = saved.explanation
     for caller, explanation in explanations.items():
         assert (explanation.cause, explanation.workers) == (row.cause, (row.rank,)), caller

@@ -46,6 +46,7 @@ def take_step(model, optimizer, batch, step, rank):
     (model(batch) - 1).square().mean().backward()
     optimizer.step()
     record = {"time": time.time(), "number": step, "rank": rank, "node": os.environ.get("NODE"), "process": PROCESS}
+    print(f"step {step} of rank {rank} in process {PROCESS}", flush=True)
     with (SHARED / "steps").open("a") as file:
         file.write(json.dumps(record) + "\n")
 

@@ -1,4 +1,4 @@
-"""Trainings whose pods start on chosen nodes of the test cluster, for cluster/test_lost_nodes.py.
+"""Trainings whose pods start on chosen nodes of the test cluster, for the tests that lose a node.
 
 All nodes share one machine, so the times that pods, the operator and the test record come from one clock.
 """
@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,8 @@ class Layout:
     workers: tuple[str, str] = (SAFE, SAFE)
     tolerated_seconds: int | None = None  # The template's own toleration for an unreachable node.
     image: str = IMAGE
+    name: str = ""  # The default is the kind.
+    edit: Callable[[dict[str, Any]], None] = lambda _: None  # Changes the manifest.
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -77,7 +80,7 @@ def _variables(folder: Path | str) -> list[dict[str, Any]]:
 
 def _training(layout: Layout, command: list[str]) -> dict[str, Any]:
     strategy = "Synchronous" if layout.kind == "servers" else "AllReduce"
-    return training(layout.kind, command, workers=2, strategy=strategy)
+    return training(layout.name or layout.kind, command, workers=2, strategy=strategy)
 
 
 def _manifest(layout: Layout, folder: Path) -> dict[str, Any]:
@@ -106,6 +109,7 @@ def _manifest(layout: Layout, folder: Path) -> dict[str, Any]:
         spec["workers"]["launcher"] = "Command"
     else:
         spec["checkpoint"] = {"everySteps": CHECKPOINT_STEPS, "to": "/shared/checkpoints"}
+    layout.edit(manifest)
     return manifest
 
 
@@ -118,7 +122,7 @@ class PlacedTraining:
 
     def __init__(self, trainings: Trainings, layout: Layout, parent: Path) -> None:
         self.layout = layout
-        self.name = layout.kind
+        self.name = layout.name or layout.kind
         self._trainings = trainings
         self._folder = parent / self.name
         self._first_uids: dict[str, str] = {}
@@ -171,6 +175,20 @@ class PlacedTraining:
     def has_stepped(self, since: float) -> bool:
         """Return True if both ranks have made a step after this time."""
         return {step.rank for step in self.steps(since)} == {0, 1}
+
+    def cause(self, fault: str) -> None:
+        """Make rank 1 `crash` or `hang` in its next step."""
+        (self._folder / fault).touch()
+
+    def has_trained_in(self, attempt: int) -> bool:
+        """Return True if this attempt has made some steps."""
+        status = self.status()
+        return status["attempt"] == attempt and status.get("step", 0) >= CHECKPOINT_STEPS // 2
+
+    def pauses(self) -> list[float]:
+        """Return the seconds between the steps of rank 0 at each of its restarts."""
+        steps = [step for step in self.steps() if step.rank == 0]
+        return [after.time - before.time for before, after in pairwise(steps) if after.process != before.process]
 
     def has_checkpoint(self) -> bool:
         if self.layout.kind == "command":

@@ -118,7 +118,8 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("base/transport/silent_peers.py", "_check_all"),  # in test_silent_peers.py
     ("launch/results/background_sync.py", "run"),  # in test_working_directory.py
     ("launch/pod/fence_watch.py", "self._poll"),  # in test_fences.py
-    ("launch/pod/pod_report.py", "self._save_until_exit"),
+    ("launch/pod/pod_recorder.py", "self._upload_until_closed"),
+    ("launch/pod/pod_recorder.py", "self._watch"),
     ("launch/local/background_output.py", "self._forward"),  # in test_output.py
     ("base/storage/daemon_threads.py", "answer"),  # in test_object_store.py
     ("base/transport/process_port.py", "self._hold"),  # in test_membership.py, as the next

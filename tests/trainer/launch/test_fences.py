@@ -290,4 +290,3 @@ def test_old_attempt_ends_once_a_new_one_starts(to, strategy, tmp_path, start_po
     (tmp_path / "worker-1/finish").touch()
     assert [pod.wait(120) for pod in new] == [0, 0]
     assert "resumed at 0\n" not in (tmp_path / "worker-1/log").read_text()
-    assert storage.of(to).read("test/reports/latest") == f"{1:032x}".encode()

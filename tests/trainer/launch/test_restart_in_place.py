@@ -305,7 +305,7 @@ def test_broken_link_thread_gives_up_restarting(
     (tmp_path / in_place.ID_FILE).write_text(UID)
     monkeypatch.setattr(operator_link, "_accepted", lambda _: 1 / 0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        link = operator_link.OperatorLink(tmp_path, 0, listener, Timeouts())
+        link = operator_link.OperatorLink(tmp_path, (tmp_path / in_place.ID_FILE).read_bytes(), 0, listener, Timeouts())
         with socket.create_connection(listener.getsockname()):
             eventually(lambda: link._is_over)
     assert "division by zero" in capsys.readouterr().err

@@ -127,11 +127,12 @@ def _costs(
     # Each incident but the first takes over the pause when it is noticed.
     bounds = [begin, *(min(max(begin, incident.time), end) for incident in incidents[1:]), end]
     repeated, rework = _repetition(before, after, periods)
+    # The repeated steps are charged to the first full restart.
+    restart = next((position for position, each in enumerate(incidents) if each.action != REPLACED), 0)
     costs = []
     for position, (since, until) in enumerate(pairwise(bounds)):
-        is_first = position == 0
-        seconds = until - since + (rework if is_first else 0.0)
-        costs.append(Cost(incidents[position], seconds, since, until, repeated if is_first else 0, stacks[position]))
+        steps, seconds = (repeated, rework) if position == restart else (0, 0.0)
+        costs.append(Cost(incidents[position], until - since + seconds, since, until, steps, stacks[position]))
     return costs
 
 

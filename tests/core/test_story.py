@@ -1,0 +1,80 @@
+"""The time that a story gives each incident, and the events that it takes from a status."""
+
+import pytest
+
+from paceline_core.story import account, events
+from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events, Incident
+from paceline_core.story.timeline import Span, StallStacks, Timeline
+
+
+def timeline(attempt, *spans, continues=True, stalls=()):
+    return Timeline(attempt, spans[0][0] - 10, spans[-1][1], continues, tuple(Span(*s) for s in spans), stalls=stalls)
+
+
+def incident(time, attempt=0, action=RESTARTED, replica="worker-1"):
+    return Incident(time, attempt, replica, action)
+
+
+FIRST = timeline(0, (10, 110, 1, 101))  # One step a second.
+# The incidents, the timelines, and each incident's lost seconds with its repeated steps.
+COSTS = {
+    "resumes where it was": ([incident(115)], [FIRST, timeline(1, (140, 200, 102, 162))], [(30, 0)]),
+    "repeats steps": ([incident(115)], [FIRST, timeline(1, (140, 200, 82, 142))], [(50, 20)]),
+    "resumes by itself": ([incident(115)], [FIRST, timeline(1, (140, 200, 1, 61), continues=False)], [(30, None)]),
+    "hangs before it is noticed": ([incident(700)], [FIRST, timeline(1, (710, 720, 102, 112))], [(600, 0)]),
+    "saves after an eviction": ([incident(90)], [FIRST, timeline(1, (140, 200, 102, 162))], [(30, 0)]),
+    "operator's clock is wrong": ([incident(9000)], [FIRST, timeline(1, (140, 200, 102, 162))], [(30, 0)]),
+    "fails again before a step": (
+        [incident(115), incident(130, attempt=1)],
+        [FIRST, timeline(2, (160, 200, 92, 132))],
+        [(30, 10), (30, 0)],
+    ),
+    "restarts during a replacement": (
+        [incident(111, action=REPLACED), incident(120)],
+        [FIRST, timeline(1, (140, 200, 92, 152))],
+        [(10, 0), (30, 10)],
+    ),
+    "others wait for a replacement": (
+        [incident(52, action=REPLACED)],
+        [timeline(0, (10, 50, 1, 41), (70, 100, 42, 72))],
+        [(20, 0)],
+    ),
+    "others continue": ([incident(52, action=REPLACED)], [FIRST], [(0, None)]),
+    "coordinator is replaced": (
+        [incident(111, action=REPLACED, replica="coordinator-0")],
+        [FIRST, timeline(0, (130, 200, 121, 191))],
+        [(0, None)],
+    ),
+    "has yet to recover": ([incident(115)], [FIRST], [(None, None)]),
+    "is not measured": ([incident(115)], [], [(None, None)]),
+}
+
+
+@pytest.mark.parametrize(("incidents", "timelines", "costs"), COSTS.values(), ids=COSTS)
+def test_lost_time(incidents, timelines, costs):
+    story = account.tell("test", Events(incidents=tuple(incidents)), timelines)
+    assert [(cost.seconds, cost.repeated_steps) for cost in story.costs] == costs
+
+
+def test_final_failure_costs_the_time_since_the_last_step():
+    told = Events(incidents=(incident(400, action=FAILED),), result="Failed", ended=400)
+    assert account.tell("test", told, [FIRST]).lost_seconds == 290
+
+
+@pytest.mark.parametrize(("stalled_at", "stacks"), [(300, "in sleep"), (50, "")])
+def test_incident_gets_the_stacks_of_a_stall_that_was_not_over(stalled_at, stacks):
+    first = timeline(0, (10, 110, 1, 101), stalls=(StallStacks(stalled_at, "in sleep"),))
+    assert account.tell("test", Events(incidents=(incident(301),)), [first]).costs[0].stacks == stacks
+
+
+def test_status_gives_each_failure_its_action_and_merging_keeps_older_ones():
+    def failure(second, scope):
+        fields = {"replica": "worker-1", "attempt": 0, "reason": "Why", "message": "", "counted": True}
+        return fields | {"scope": scope, "time": f"1970-01-01T00:00:{second}Z"}
+
+    failures = [failure(10, "worker-1"), failure(20, "training"), failure(30, "training")]
+    early = events.of_status({"phase": "Restarting", "failures": failures[:2]})
+    late = events.of_status({"phase": "Failed", "completionTime": failures[2]["time"], "failures": failures[1:]})
+    told = events.merged(early, late)
+    assert [each.action for each in told.incidents] == [REPLACED, RESTARTED, FAILED]
+    assert (told.result, told.ended) == ("Failed", 30)
