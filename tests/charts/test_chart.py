@@ -79,6 +79,7 @@ def test_disruption_budget_needs_two_replicas() -> None:
         ({"image": {"registry": ""}}, "registry"),
         ({"image": {"registry": "https://registry.example.com"}}, "registry"),
         ({"monitoring": {"docsUrl": "git.example.com/docs"}}, "docsUrl"),
+        ({"record": {"to": "bucket/logs"}}, "to"),
         ({"image": {"digest": "0123"}}, "digest"),
         ({"operator": {"logFormat": "xml"}}, "logFormat"),
         ({"extraEnv": [{"value": "1"}]}, "extraEnv"),

@@ -19,7 +19,7 @@ from tests.support.cluster_nodes import SAFE, SPARE, VICTIM, Layout, control, in
 pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(1800), OWN_ONLY]
 STALL_SECONDS = 15
 PICTURES = os.environ.get("PACELINE_PICTURES")  # A folder for the manual's picture.
-ADDRESSES = {"bucket": "s3://team/runs/bucket", "volume": "pvc://records/runs/volume"}
+ADDRESSES = {"mine": "s3://team/runs/mine", "volume": "pvc://records/runs/volume"}
 STEP = re.compile(r"^(?:worker-1 \| )?step (\d+) of rank 1 in process (\w+)$", re.MULTILINE)
 
 
@@ -81,7 +81,7 @@ def check_page(page_file, name):
         assert story.locator("h2").inner_text() == "What happened"
         assert story.locator("figcaption").all_inner_texts()[-1] == "Gradient latency"
         assert story.locator("figure").count() == 3
-        if PICTURES and name == "bucket":
+        if PICTURES and name == "mine":
             box = story.bounding_box()
             clip = {"x": 0, "y": 0, "width": 1200, "height": box["y"] + box["height"] + 12}
             page.screenshot(path=Path(PICTURES, "report-story.png"), full_page=True, clip=clip)
@@ -100,9 +100,9 @@ def test_storage_tells_of_a_crash_a_hang_and_a_power_loss(trainings, store, tmp_
     user.variables = store
     layout = partial(Layout, "command", workers=(SAFE, VICTIM))
     placed = start_trainings(
-        trainings, tmp_path, layout(name="bucket", edit=with_bucket), layout(name="volume", edit=with_volume)
+        trainings, tmp_path, layout(name="mine", edit=with_bucket), layout(name="volume", edit=with_volume)
     )
-    follow = inside("env", f"KUBECONFIG={user.kubeconfig}", sys.executable, "-m", "paceline.cli", "logs", "bucket")
+    follow = inside("env", f"KUBECONFIG={user.kubeconfig}", sys.executable, "-m", "paceline.cli", "logs", "mine")
     followed = tmp_path / "followed"
     with followed.open("w") as output, subprocess.Popen([*follow, "worker-1", "-f"], stdout=output) as following:
         try:
@@ -117,8 +117,8 @@ def test_storage_tells_of_a_crash_a_hang_and_a_power_loss(trainings, store, tmp_
                 each.wait_for(partial(each.has_trained_in, 3), "steps after the power loss")
                 conditions = {condition["type"]: condition["reason"] for condition in each.status()["conditions"]}
                 assert conditions["RecordStored"] == "UpToDate"
-            assert "Running after" in user.paceline("describe bucket")
-            assert "a damaged sample" in user.paceline("logs bucket worker-1 --attempt 0 --tail 100")
+            assert "Running after" in user.paceline("describe mine")
+            assert "a damaged sample" in user.paceline("logs mine worker-1 --attempt 0 --tail 100")
             for each in placed:
                 each.hurry()
             assert [trainings.wait(each.name)["phase"] for each in placed] == ["Succeeded"] * 2
@@ -129,7 +129,8 @@ def test_storage_tells_of_a_crash_a_hang_and_a_power_loss(trainings, store, tmp_
 
     trainings.kubectl("delete", "dt", "--all")
     wait_for(lambda: not any(each.pods() for each in placed), "the end of all pods")
-    user.is_refused("logs bucket", "a deleted one is read from its folder")
+    user.is_refused("logs mine", "a deleted one is read from its folder")
+    assert "user as --run-as-user" in user.paceline(f"logs {ADDRESSES['volume']} --run-as-user 1234", code=2)
     for each in placed:
         address = ADDRESSES[each.name]
         print(user.paceline(f"describe {address}"))
@@ -140,7 +141,7 @@ def test_storage_tells_of_a_crash_a_hang_and_a_power_loss(trainings, store, tmp_
         assert [(i["replica"], i["node"], i["action"]) for i in story["incidents"]] == [
             ("worker-1", VICTIM, "restart")
         ] * 3
-        assert "ValueError: a damaged sample" in crash["message"]
+        assert re.search(r"ValueError \(at train.py:\d+, after step .*: a damaged sample", crash["message"])
         assert (hang["reason"], loss["reason"], loss["new_node"]) == ("WorkerHung", "NodeLost", SPARE)
         pauses = each.pauses()
         assert [i["lost_seconds"] for i in story["incidents"]] == pytest.approx(pauses, abs=3), pauses

@@ -171,7 +171,14 @@ def test_fuzzed_run_folder_is_shown_or_rejected(good: Path, edits: list[tuple[st
             (good / name).write_bytes(data[:offset] + new + data[offset + gone :])
         shown = io.StringIO()
         with redirect_stdout(shown), redirect_stderr(shown):
-            for words in (["report"], ["trace"], ["top"], ["top", "-o", "json"]):
+            for words in (
+                ["report"],
+                ["describe"],
+                ["describe", "-o", "json"],
+                ["trace"],
+                ["top"],
+                ["top", "-o", "json"],
+            ):
                 assert cli.main([*words, str(good)]) in (0, 2)
         check_output(shown.getvalue())
         check_written(good)

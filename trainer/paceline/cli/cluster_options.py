@@ -41,6 +41,7 @@ def add(
     earlier.add_argument("-p", "--previous", action="store_true", help="the stored log from before the last restart")
     earlier.add_argument("--attempt", type=script_options.count, metavar="N", help="the stored log of one attempt")
     logs.add_argument("-f", "--follow", action="store_true", help="stream logs and progress, and exit with the result")
+    add_volume_user(logs)
     download = command("download", "download a training's final weights and the files that its script wrote")
     download.add_argument("name", metavar="NAME", help="a training, even a deleted one, or STORAGE/NAME as a URL")
     download.add_argument("-o", "--output", type=Path, metavar="DIR", help="target folder (default: runs/NAME-ID)")
@@ -55,6 +56,12 @@ def add(
     ):
         command(name, summary).add_argument("name", metavar="NAME")
     return submit
+
+
+def add_volume_user(parser: argparse.ArgumentParser) -> None:
+    """Add the option that lets a command read the record of a deleted training from a volume."""
+    text = "for a pvc:// address: the training's user, if it was not 1000"
+    parser.add_argument("--run-as-user", type=script_options.count, metavar="UID", help=text)
 
 
 def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -> None:

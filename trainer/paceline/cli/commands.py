@@ -24,6 +24,7 @@ from paceline_core.manifest import validation
 from paceline_core.reporting import profiling
 
 if TYPE_CHECKING:
+    from paceline.cli.report_sources import RunFinder
     from paceline.client.kubectl import Kubectl
     from paceline.diagnosis.reports.sources.run_folders import Run
 
@@ -173,6 +174,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     top.set_defaults(command=_top)
     describe = commands.add_parser("describe", parents=[selector], help="print a training's incidents and their cost")
     describe.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or one JSON object")
+    cluster_options.add_volume_user(describe)
     describe.set_defaults(command=_describe)
     trace = commands.add_parser("trace", parents=[selector], help="export a timeline of all processes for Perfetto")
     trace.add_argument("-o", "--output", type=Path, metavar="FILE", help="output file; a .gz suffix compresses it")
@@ -196,6 +198,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         metavar="FILE",
         help="output file (default: RUN/report.html, or comparison.html in the first of several runs)",
     )
+    cluster_options.add_volume_user(report)
     report.set_defaults(command=_report)
     explain = commands.add_parser("explain", help="estimate a run's throughput with other strategies")
     explain.add_argument("training", nargs="?", metavar="RUN", help="a run folder (default: the newest in ./runs)")
@@ -398,11 +401,9 @@ def _profile(options: argparse.Namespace) -> int:
 def _report(options: argparse.Namespace) -> int:
     from paceline.cli.comparison_command import compare
     from paceline.cli.report_command import report
-    from paceline.cli.report_sources import find_run
 
-    if options.namespace is not None and not options.runs:
-        raise SpecError([f"-n {options.namespace}: also give the name of a training in that namespace"])
-    runs = [find_run(name, options.namespace, _kubectl(options)) for name in options.runs] or [_run_of()]
+    finder = _run_finder(options, has_name=bool(options.runs))
+    runs = [finder.run(name) for name in options.runs] or [_run_of()]
     if len(runs) > 1:
         compare(runs, options.output)
     else:
@@ -411,16 +412,18 @@ def _report(options: argparse.Namespace) -> int:
 
 
 def _describe(options: argparse.Namespace) -> int:
-    from paceline.cli import report_sources
     from paceline.cli.describe_command import describe
 
-    if options.training is not None:
-        describe(report_sources.find(options.training, options.namespace, _kubectl(options)), options.output)
-    elif options.namespace is None:
-        describe(_run_of(), options.output)
-    else:
-        raise SpecError([f"-n {options.namespace}: also give the name of a training in that namespace"])
+    describe(_run_finder(options, has_name=options.training is not None), options.training, options.output)
     return 0
+
+
+def _run_finder(options: argparse.Namespace, has_name: bool) -> "RunFinder":
+    from paceline.cli.report_sources import RunFinder
+
+    if options.namespace is not None and not has_name:
+        raise SpecError([f"-n {options.namespace}: also give the name of a training in that namespace"])
+    return RunFinder(_kubectl(options), options.namespace, options.run_as_user)
 
 
 def _explain(options: argparse.Namespace) -> int:

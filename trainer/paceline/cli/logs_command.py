@@ -32,7 +32,7 @@ def logs(options: argparse.Namespace) -> int:
         raise SpecError(["--previous shows a log that has ended, so it cannot be followed; remove one of the two"])
     name = options.name
     if "://" in name or ("/" in name and options.namespace is None):
-        record = Record.of_address(name)
+        record = Record.of_address(name, options.run_as_user)
         return _stored(
             record, Client(options.namespace, options.context).api if record.needs_cluster else None, options
         )

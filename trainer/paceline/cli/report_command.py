@@ -64,6 +64,7 @@ def page(run: Run) -> tuple[str, int]:
     if isinstance(run, ObservedRun):
         name = run.program() or name
         kind = formatting.observed_size(facts.status)
+    is_downloaded = not (result.folder or facts.is_observed) and run.result() is not None
     text = rendering.render(
         rendering.REPORT,
         name=name,
@@ -71,8 +72,8 @@ def page(run: Run) -> tuple[str, int]:
         phase=snapshot.phase,
         tone=_tone(snapshot, facts),
         headline=_headline(snapshot, facts, result),
-        tiles=_tiles(facts),
-        story=story_section.section(run_story.read(run.folder, name, result)),
+        tiles=_tiles(facts, is_last_attempt_only=is_downloaded and bool(result.full_restarts)),
+        story=story_section.section(run_story.read(run.folder, name, result), has_all_steps=not is_downloaded),
         failure=_failure(run, result.error),
         sections=[*filter(None, [sections.account(facts)]), *_sections(snapshot, facts), *_machine(run, facts)],
         environment=_environment(run, result, training),
@@ -146,7 +147,11 @@ def _headline(snapshot: Snapshot, facts: Facts, result: Result) -> list[str]:
     sentences = [f"{snapshot.phase}{after}" + (f": {snapshot.message}" if snapshot.message else "")]
     sentences += formatting.health(facts.status) if facts.status else []
     if restarts := result.full_restarts:
-        sentences.append(_restart_note(restarts, is_local=bool(result.folder)))
+        sentences.append(
+            _restart_note(
+                restarts, is_local=bool(result.folder), is_unmodified=bool(facts.status and facts.status.native)
+            )
+        )
     found = formatting.diagnosis_of(facts.status, past=True) if facts.status else []
     sentences += [] if result.failure else formatting.sentences(found)
     if not facts.waits_for_all and facts.status:
@@ -160,9 +165,10 @@ def _headline(snapshot: Snapshot, facts: Facts, result: Result) -> list[str]:
     return [formatting.sentence(text) for text in sentences]
 
 
-def _restart_note(restarts: Sequence[Restart], is_local: bool) -> str:
+def _restart_note(restarts: Sequence[Restart], is_local: bool, is_unmodified: bool) -> str:
     """Explain that the page shows only the steps since the last full restart."""
-    since = f"step {step:,}" if (step := restarts[-1].step) else "the beginning"
+    since = "the script's start" if is_unmodified else "the beginning"
+    since = f"step {step:,}" if (step := restarts[-1].step) else since
     times = formatting.counted(len(restarts), "time")
     earlier = f"; earlier steps are in attempt-{len(restarts)}" if is_local else ""
     return f"all processes were restarted {times}: step statistics cover the last attempt, from {since}{earlier}"
@@ -176,7 +182,7 @@ def _tone(snapshot: Snapshot, facts: Facts) -> str:
     return "warn" if tone == "good" and (is_slow or is_unhealthy) else tone
 
 
-def _tiles(facts: Facts) -> list[tuple[str, str]]:
+def _tiles(facts: Facts, is_last_attempt_only: bool) -> list[tuple[str, str]]:
     """Return the headline figures as (label, value)."""
     status = facts.status
     if status is None:
@@ -189,7 +195,8 @@ def _tiles(facts: Facts) -> list[tuple[str, str]]:
     reported = status.workers[0].reported
     tiles += [(name, formatting.figure(value)) for name, value in reported.items() if name != "loss"][:4]
     if facts.goodput and facts.goodput.seconds > 0:
-        tiles.append(("goodput", f"{facts.goodput.productive / facts.goodput.seconds:.0%}"))
+        label = "goodput of the last attempt" if is_last_attempt_only else "goodput"
+        tiles.append((label, f"{facts.goodput.productive / facts.goodput.seconds:.0%}"))
     if any(w.rejected for w in status.workers):
         tiles.append(("rejected", f"{sum(w.rejected for w in status.workers):,}"))
     return tiles

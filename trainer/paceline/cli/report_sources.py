@@ -1,5 +1,8 @@
 """Resolve an argument of `paceline report` or `describe` to a run folder, downloading a record if necessary."""
 
+from dataclasses import dataclass
+from pathlib import Path
+
 from paceline.base.terminal import slow_work, standard_streams
 from paceline.client import records
 from paceline.client.api import TRAININGS, Api
@@ -12,41 +15,47 @@ from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline_core.errors import SpecError
 
 
-def find_run(name: str, namespace: str | None, kubectl: Kubectl) -> Run:
-    """Return the run for a run folder, a storage address or a training's name. Raises SpecError."""
-    found = find(name, namespace, kubectl)
-    if isinstance(found, Run):
-        return found
-    api, training = found
-    record = Record.of_training(training)
-    if record is None:
-        raise SpecError([f"{name}: has saved no report: {records.NO_RECORD}; use `paceline describe {name}`"])
-    return download(record, api)
+@dataclass(frozen=True)
+class RunFinder:
+    """A finder of runs, with the command's options. It downloads records into `parent`. Methods raise SpecError."""
 
+    kubectl: Kubectl
+    namespace: str | None
+    user: int | None  # The user ID of a pod that reads a volume.
+    parent: Path = run_folders.RUNS
 
-def find(name: str, namespace: str | None, kubectl: Kubectl) -> Run | tuple[Api, TrainingInfo]:
-    """Return the training with this name if the cluster has it, and otherwise a run folder. Raises SpecError."""
-    is_address = "://" in name or (namespace is None and records.is_address(name))
-    if namespace is None and not is_address and (run := run_folders.at(name)) is not None:
-        return run
-    if is_address:
-        record = Record.of_address(name)
-        return download(record, Api(kubectl, namespace) if record.needs_cluster else None)
-    no_folder = f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"
-    if not NAME.fullmatch(name):
-        raise SpecError([no_folder])
-    try:
-        api = Api(kubectl, namespace)
-        resource = api.get(TRAININGS, name)
-        if resource is not None:
-            return api, TrainingInfo(resource)
-        record = records.of_deleted(api, name)
-    except SpecError as error:
-        raise SpecError([str(error) if namespace else f"{no_folder}, and {error}"]) from None
-    return download(record, api)
+    def run(self, name: str) -> Run:
+        """Return the run for a run folder, a storage address or a training's name."""
+        found = self.find(name)
+        return found if isinstance(found, Run) else self.of_training(found)
 
+    def find(self, name: str) -> Run | TrainingInfo:
+        """Return the training with this name if the cluster has it, and otherwise a run folder."""
+        if "://" in name or (self.namespace is None and records.is_address(name)):
+            return self._download(Record.of_address(name, self.user))
+        if self.namespace is None and (run := run_folders.at(name)) is not None:
+            return run
+        no_folder = f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"
+        if not NAME.fullmatch(name):
+            raise SpecError([no_folder])
+        try:
+            api = Api(self.kubectl, self.namespace)
+            resource = api.get(TRAININGS, name)
+            if resource is not None:
+                return TrainingInfo(resource)
+            record = records.of_deleted(api, name)
+        except SpecError as error:
+            raise SpecError([str(error) if self.namespace else f"{no_folder}, and {error}"]) from None
+        return self._download(record)
 
-def download(record: Record, api: Api | None) -> Run:
-    """Download a record into ./runs. Raises SpecError."""
-    with slow_work.announce(f"reading {record.location.url}", standard_streams.say):
-        return record.download(api)
+    def of_training(self, training: TrainingInfo) -> Run:
+        """Download the record of a training in the cluster."""
+        record = Record.of_training(training)
+        if record is None:
+            raise SpecError([f"{training.name}: has saved no report: {records.NO_RECORD}"])
+        return self._download(record)
+
+    def _download(self, record: Record) -> Run:
+        api = Api(self.kubectl, self.namespace) if record.needs_cluster else None
+        with slow_work.announce(f"reading {record.location.url}", standard_streams.say):
+            return record.download(api, self.parent)

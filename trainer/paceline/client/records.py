@@ -1,18 +1,21 @@
 """Read a training's record, or the report that an earlier release has saved: its report's files and its logs."""
 
+import errno
 import io
 import os
 import re
 import tarfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import msgspec
 
 from paceline.client import pod_settings, storage
 from paceline.client.api import Api
 from paceline.client.results import Stored
-from paceline.client.storage import Location, OldImage
+from paceline.client.storage import Location, OldImage, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.diagnosis.reports.sources import saved_reports
 from paceline.diagnosis.reports.sources.run_folders import Run
@@ -52,18 +55,22 @@ class Record:
         return cls(Location.of_folder(training.resource, folder), fallback, events.of_status(training.status))
 
     @classmethod
-    def of_address(cls, address: str) -> "Record":
-        """Return the record at a URL, or in a folder of this machine. Raises SpecError."""
+    def of_address(cls, address: str, user: int | None = None) -> "Record":
+        """Return the record at a URL, or in a folder of this machine. Raises SpecError.
+
+        A volume is read by a pod, which runs with this user ID, or by default as the trainer image's user.
+        """
         url = pod_settings.check_storage_url(address, "the address") if "://" in address else os.path.abspath(address)
-        return cls(Location.of_url(url))
+        like = Location.of_url(url).like
+        return cls(Location(url, like if user is None else like | {"securityContext": {"runAsUser": user}}))
 
     @property
     def needs_cluster(self) -> bool:
         """Return True if it is on a volume, which only a pod can read."""
         return self.location.url.startswith(pod_settings.VOLUME_SCHEME)
 
-    def download(self, api: Api | None) -> Run:
-        """Download the story, the curves and the last lines into a folder in ./runs. Raises SpecError."""
+    def download(self, api: Api | None, parent: Path) -> Run:
+        """Download the story, the curves and the last lines into a new run folder in `parent`. Raises SpecError."""
         try:
             files = _files(api, self.location, "record", msgspec.json.encode(self.known).decode())
         except SpecError as error:
@@ -73,12 +80,12 @@ class Record:
             if not is_missing or older is None:
                 raise
             files = _files(api, older, "report")
-        return saved_reports.to_run(files, self.known.result or None)
+        return saved_reports.to_run(files, self.known.result or None, parent)
 
     def log(self, api: Api | None, query: LogQuery) -> Iterator[bytes]:
         """Yield a pod's log in its stored form, in chunks of whole lines. Raises SpecError."""
         rest = b""
-        with storage.opened(api, self.location) as store:
+        with _opened(api, self.location) as store:
             for data in store.stream("record-log", "", msgspec.json.encode(query).decode()):
                 lines, end, rest = (rest + data).rpartition(b"\n")
                 yield lines + end
@@ -105,8 +112,21 @@ def is_address(text: str) -> bool:
     return "://" in text or has_record or is_record or saved_reports.is_saved_in(text)
 
 
+@contextmanager
+def _opened(api: Api | None, location: Location) -> Iterator[Storage]:
+    """Open a location, and name the option that helps if a pod may not read it."""
+    try:
+        with storage.opened(api, location) as store:
+            yield store
+    except SpecError as error:
+        if location.url.startswith(pod_settings.VOLUME_SCHEME) and os.strerror(errno.EACCES) in str(error):
+            fix = "pass the training's user as --run-as-user, which is 0 for root"
+            raise SpecError([f"{location.url}: the pod that reads it was denied access; {fix}"]) from None
+        raise
+
+
 def _files(api: Api | None, location: Location, command: str, *arguments: str) -> dict[str, bytes]:
-    with storage.opened(api, location) as store:
+    with _opened(api, location) as store:
         data = store.run(command, "", *arguments)
     try:
         with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as tar:

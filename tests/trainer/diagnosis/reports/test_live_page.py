@@ -80,11 +80,11 @@ def test_live_page_states_only_known_facts(found: dict[str, Any], there: list[st
     assert [text for text in gone if text in page_text] == [], page_text
 
 
-def test_account_is_the_first_section_of_the_live_page_and_the_report(tmp_path: Path) -> None:
+def test_account_is_the_first_section_of_the_live_page_and_follows_the_reports_story(tmp_path: Path) -> None:
     entry = {"share": 0.98, "phase": "forward", "resource": "host", "function": "<lambda>", "line": "train.py:7"}
     status = a_status(account={"step_seconds": 0.5, "steps": 38, "entries": [entry], "notes": ["It uses float32."]})
     report, _ = report_command.page(a_run(tmp_path, result=a_result(status), status=status))
-    assert re.findall("<h2>(.*)</h2>", report)[0] == "Account of a step"
+    assert re.findall("<h2>(.*)</h2>", report)[:2] == ["What happened", "Account of a step"]
     for text in (visible_text(status).partition("Loss")[0], Reader(report).words):
         assert "steps of 500.0 ms" in text
         assert "98% forward host <lambda>, from train.py:7 2% smaller entries It uses float32." in text

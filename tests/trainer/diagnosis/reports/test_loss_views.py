@@ -129,7 +129,8 @@ def test_local_report_continues_across_restarts_and_marks_them(tmp_path):
     write_log(tmp_path, gan_steps(10, since=20))
     losses = report_command.facts_of(run.snapshot(), run.result(), run.training(), run).losses
     assert (highest(losses), losses.restarts, losses.seconds) == (9, (10, 15), 20)
-    assert report_command.page(run)[0].count(MARK) == 2 * 3
+    story, _, sections = report_command.page(run)[0].partition("<h2>Loss</h2>")
+    assert (story.count(MARK), sections.count(MARK)) == (2 * 3, 2 * 3)
 
 
 def test_local_live_page_continues_across_restarts_and_marks_them(tmp_path, monkeypatch):

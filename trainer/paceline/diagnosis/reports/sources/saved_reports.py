@@ -115,8 +115,8 @@ def read(location: str) -> dict[str, bytes]:
         raise SpecError([str(error)]) from None
 
 
-def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
-    """Write a report's files as a folder in ./runs. `phase` is the operator's result, if known. Raises SpecError."""
+def to_run(files: Mapping[str, bytes], phase: str | None = None, parent: Path = run_folders.RUNS) -> Run:
+    """Write a report's files as a folder in `parent`. `phase` is the operator's result, if known. Raises SpecError."""
     result = _result(files, phase)
     contents = {name: files[name] for name in (*SHARED_FILES, *STORY_FILES) if name in files}
     if EVENTS in files:
@@ -127,9 +127,9 @@ def to_run(files: Mapping[str, bytes], phase: str | None = None) -> Run:
             contents |= _logs(record, suffix)
     # The same report always gets the same folder, and another one never inherits its files.
     digest = hashlib.sha256(b"".join(contents.values())).hexdigest()[:8]
-    folder = run_folders.RUNS / f"{result.training}-{digest}"
+    folder = parent / f"{result.training}-{digest}"
     try:
-        run_folders.RUNS.mkdir(exist_ok=True)
+        parent.mkdir(exist_ok=True)
         for path in (folder, folder / "logs"):
             path.mkdir(mode=private_writing.FOLDER, exist_ok=True)
         for name, data in contents.items():

@@ -46,14 +46,17 @@ class StorySection:
     note: str
 
 
-def section(story: Story) -> StorySection | None:
-    """Return the section, or None if nothing is known about the training's times."""
+def section(story: Story, has_all_steps: bool) -> StorySection | None:
+    """Return the section, or None if nothing is known about the training's times.
+
+    `has_all_steps` means that the page's other sections cover the whole last attempt, and not only its recent steps.
+    """
     if not story.attempts or story.ended <= story.started:
         return None
     numbered = list(enumerate(story.costs, 1))[-MAX_INCIDENTS:]
     across = axes.durations(story.ended - story.started, ticks=10, exact=True)
     charts = [_attempts(story, numbered, across)]
-    if story.costs:  # Otherwise the sections below show the same curves.
+    if story.costs or not has_all_steps:  # Otherwise the other sections show the same curves.
         marks = [cost.incident.time - story.started for _, cost in numbered]
         charts += filter(None, (_loss(story, across, marks), _latency(story, across, marks)))
     hidden = len(story.costs) - len(numbered)

@@ -11,8 +11,9 @@ from paceline_core.story.account import AttemptSummary, Cost, Story
 from paceline_core.story.events import FAILED, MESSAGE_LENGTH, REPLACED, RESTARTED, Incident
 
 ACTIONS = {RESTARTED: "restarted all processes", REPLACED: "replaced it alone", FAILED: "ended the training"}
-SHOWN_INCIDENTS = 4  # In the terminal, so that the story fits on one screen.
-MESSAGE_LINES = 2
+# These keep the story within a screen of 24 lines.
+SHOWN_INCIDENTS = 3
+MESSAGE_LINES = 3
 INDENT = "   "
 NAME_LENGTH = 100
 
@@ -77,7 +78,9 @@ def steps(attempt: AttemptSummary) -> str:
     """Return the steps that an attempt has made."""
     if not attempt.spans:
         return "no measured steps"
-    return f"steps {attempt.spans[0].first_step:,} to {attempt.spans[-1].last_step:,}"
+    first = attempt.spans[0].first_step
+    last = attempt.spans[-1].last_step
+    return f"steps {first:,} to {last:,}" if first > 1 else counted(last, "step")
 
 
 def lines(story: Story, width: int, state: str = "") -> list[str]:
