@@ -6,6 +6,7 @@ import re
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -13,6 +14,8 @@ from hypothesis import strategies as st
 from paceline import cli
 from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
 from paceline_core.errors import ReplayError
+from paceline_core.story.events import REPLACED, Attempt, Events, Incident
+from paceline_core.story.timeline import Span, StallStacks, Timeline
 from tests.support.hostile_folders import ROWS, arguments
 from tests.support.seeds import examples
 
@@ -109,6 +112,7 @@ def test_broken_run_folder_does_not_break_top(tmp_path: Path, monkeypatch: pytes
 
 
 FILES = ("result.json", "status.json", "steps.csv", "traces/worker-0.json", "manifest.yaml", "arrivals-ps-0.csv")
+FILES += ("events.json", "timeline.json")
 PIECES = st.sampled_from(
     [
         "inf",
@@ -154,6 +158,12 @@ EDITS = st.lists(
 def good(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("fuzz") / "run"
     folders.a_good_run(folder)
+    incident = Incident(60, 1, "worker-1", REPLACED, folders.ESCAPE, node=folders.ESCAPE, log=folders.ESCAPE)
+    points = ((1.0, 0.5, 0.25, 2.0), (70.0, 0.4, 0.25, 1.0))
+    spans = (Span(11, 58, 1, 20), Span(70, 90, 21, 29))
+    timeline = Timeline(1, 10, 90, True, spans, points, {"worker-0": points}, (StallStacks(59, folders.ESCAPE),))
+    (folder / "events.json").write_bytes(msgspec.json.encode(Events((Attempt(1, 5),), (incident,))))
+    (folder / "timeline.json").write_bytes(msgspec.json.encode([timeline]))
     return folder
 
 

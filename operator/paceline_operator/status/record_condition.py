@@ -10,7 +10,11 @@ from paceline_operator.inputs.persisted_state import PersistedState
 Fact = tuple[bool | None, str, str]
 BEHIND = "RecordBehind"
 UP_TO_DATE = (True, "UpToDate", "the record is at most 30 s behind")
-NOT_REPORTED = (None, "NotReported", "no pod has reported on the record yet; a trainer before 0.5.0 writes none")
+NOT_REPORTED = (
+    None,
+    "NotReported",
+    "no pod has reported on the record yet; a trainer of release 0.4 or earlier writes none",
+)
 
 
 def decide(observed: Observed, state: PersistedState, before: Mapping[str, Any]) -> Fact | None:

@@ -112,7 +112,7 @@ def _put(path: Path, sha256: str, source: IO[bytes]) -> None:
 def _log(location: str, query: LogQuery) -> Iterator[bytes]:
     record = stored_record.find(location)
     if record is None:
-        fix = "give the storage followed by the training's name; for one from before 0.5.0, use `paceline report`"
+        fix = "give the storage followed by the training's name; for an older trainer, use `paceline report`"
         why = "no pod has stored anything there yet" if stored_record.is_record_folder(location) else fix
         raise SpecError([f"{location}: has no stored logs; {why}"])
     return stored_logs.read(record, query)
