@@ -16,18 +16,24 @@ import pytest
 
 from paceline import cli
 from paceline.base.storage.folder_store import FolderStore
+from paceline.client import TrainingInfo
+from paceline.client.records import Record
+from paceline.client.storage import Location
 from paceline.diagnosis.analysis import step_log
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.reports.sources import saved_reports
+from paceline.launch.pod.attempt_record import AttemptRecord
 from paceline.launch.record import layout, log_buffer, stored_logs
 from paceline.launch.record.layout import State, Writer
 from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.record.stored_record import StoredRecord
 from paceline.launch.record.uploads import Uploads
+from paceline_core.failures.ends import End
 from paceline_core.lifecycle import in_place
 from paceline_core.lifecycle.in_place import Report
 from paceline_core.manifest.record_policy import VARIABLE
 from paceline_core.story.events import FAILED, RESTARTED, Attempt, Events, Incident
+from paceline_core.story.timeline import Span, Timeline
 from tests.support import s3
 from tests.support.records import UID, launch_of, recorder_of, run_pod, settings_of, start_pod
 from tests.support.runs import eventually, manifest
@@ -125,7 +131,7 @@ def test_failure_without_an_operator_is_told_from_the_pods_own_end(tmp_path, pac
     assert ("out of &lt;luck&gt;" in page, "<luck>" in page) == (True, False)
     assert (run / "logs/worker-0.log").read_text() == "out of <luck>\n"
     assert (run / "steps.csv").read_text() == "worker,step\n"
-    assert "Paceline ended the training" in paceline("describe", tmp_path / "test")
+    assert "The training failed. Lost time" in paceline("describe", tmp_path / "test")
 
     run_pod(tmp_path, launch_of("coordinator-0", 1), "true")
     second = json.loads((folder_of(paceline("report", tmp_path / "test")) / "result.json").read_text())
@@ -173,6 +179,38 @@ def test_sampled_stacks_and_a_replaced_pods_log_are_kept(tmp_path, paceline):
     assert [(run / f"logs/worker-0.{kind}").read_text() for kind in ("failed.log", "log")] == ["first\n", "second\n"]
     assert json.loads((run / "result.json").read_text())["result"] == "Succeeded"
     assert paceline("logs", tmp_path / "test") == "first\npaceline: a replacement of worker-0 begins\nsecond\n"
+
+
+def test_failure_ends_the_story_only_if_the_training_is_not_known_to_continue(tmp_path, paceline):
+    run_pod(tmp_path, launch_of("worker-0"), "echo why; exit 3")
+    (last,) = json.loads(paceline("describe", tmp_path / "test", "-o", "json"))["incidents"]
+    assert (last["action"], last["node"], last["log"].endswith(" why")) == ("fail", "node-0", True)
+
+    status = {"phase": "Restarting", "attempt": 1, "record": {"location": settings_of(tmp_path).location}}
+    record = Record(Location.of_url(status["record"]["location"]), training=TrainingInfo({"status": status}))
+    result = record.download(None, tmp_path / "runs").result()
+    assert (result.result, result.error, result.duration_seconds) == ("Restarting", None, None)
+
+
+def test_pod_that_loses_its_peer_in_a_suspension_is_no_incident(tmp_path, paceline):
+    victim = End("worker-1", message="PeerLost: closed", time=time.time(), lost_peer=True, is_victim=True)
+    for pod, attempt, end in (("worker-0", 0, (143, True, None)), ("worker-1", 0, (1, False, victim))):
+        recorder = recorder_of(tmp_path, launch_of(pod, attempt, workers=2))
+        recorder.end(*end)
+        recorder.close()
+    story = json.loads(paceline("describe", tmp_path / "test", "-o", "json"))
+    assert (story["result"], story["incidents"]) == ("Interrupted", [])
+
+
+def test_replacement_of_the_coordinator_keeps_the_earlier_steps(tmp_path, paceline):
+    record = AttemptRecord(settings_of(tmp_path), launch_of("coordinator-0"))
+    for began, first in ((100, 1), (200, 50)):
+        timeline = Timeline(0, began, began + 10, spans=(Span(began + 1, began + 10, first, first + 9),))
+        (record.scratch / "timeline.json").write_bytes(msgspec.json.encode([timeline]))
+        record.upload()
+    record.end(0, False, None)
+    (attempt,) = json.loads(paceline("describe", settings_of(tmp_path).location, "-o", "json"))["attempts"]
+    assert (attempt["first_step"], attempt["last_step"]) == (1, 59)
 
 
 def test_terminated_pod_is_reported_as_interrupted(tmp_path, paceline):

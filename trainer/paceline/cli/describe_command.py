@@ -44,7 +44,8 @@ def _of_run(run: Run) -> Story:
 def _of_training(finder: RunFinder, training: TrainingInfo) -> Story:
     """Return the story in a training's record or, if that cannot be read, the part of it that the status has."""
     try:
-        return _of_run(finder.of_training(training))
+        story = _of_run(finder.of_training(training))
+        return story if training.has_ended else replace(story, result="")
     except SpecError as error:
         warning = f"warning: {error}. The status has only the last failures, without their cost."
         standard_streams.say(printable(warning, LONGEST))

@@ -39,6 +39,7 @@ def logs(options: argparse.Namespace) -> int:
     client = Client(options.namespace, options.context)
     resource = client.api.get(TRAININGS, name)
     if resource is None:
+        options.follow = False  # No more lines will come.
         return _stored(records.of_deleted(client.api, name), client.api, options)
     return _of_training(client, TrainingInfo(resource), options)
 
@@ -46,8 +47,11 @@ def logs(options: argparse.Namespace) -> int:
 def _of_training(client: Client, training: TrainingInfo, options: argparse.Namespace) -> int:
     name = training.name
     is_past = options.previous or options.attempt is not None
-    has_record = "record" in training.status
-    if options.follow and not is_past and not (training.has_ended and has_record and _lacks_pods(client, training)):
+    if (
+        options.follow
+        and not is_past
+        and not (training.has_ended and records.may_have_logs(training) and _lacks_pod(client, name, options.replica))
+    ):
         replicas = [options.replica] if options.replica else []
         return follow.follow(client, name, replicas, options.tail, since=options.since, timestamps=options.timestamps)
     failed = None if options.replica else training.failed_replica
@@ -57,7 +61,7 @@ def _of_training(client: Client, training: TrainingInfo, options: argparse.Names
         try:
             log = pod_logs.read(client.api, training, pod, LogOptions(options.tail, options.since, options.timestamps))
         except (NoPod, KubectlError) as error:  # The kubelet of a lost node does not answer.
-            if not has_record:
+            if not records.may_have_logs(training):
                 raise
             why = str(error)
         else:
@@ -73,8 +77,8 @@ def _of_training(client: Client, training: TrainingInfo, options: argparse.Names
     return follow.FAILED if options.follow and not is_past and training.phase == "Failed" else 0
 
 
-def _lacks_pods(client: Client, training: TrainingInfo) -> bool:
-    return client.api.get("pods", f"{training.name}-{DEFAULT_POD}") is None
+def _lacks_pod(client: Client, name: str, replica: str | None) -> bool:
+    return client.api.get("pods", f"{name}-{replica or DEFAULT_POD}") is None
 
 
 def _announce(name: str, failed: str | None) -> None:

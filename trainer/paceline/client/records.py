@@ -6,8 +6,8 @@ import os
 import re
 import tarfile
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -19,12 +19,12 @@ from paceline.client.storage import Location, OldImage, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.diagnosis.reports.sources import saved_reports
 from paceline.diagnosis.reports.sources.run_folders import Run
+from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.record import layout, stored_record
 from paceline.launch.record.stored_logs import LogQuery
 from paceline_core.errors import SpecError
 from paceline_core.manifest import record_policy
 from paceline_core.story import events
-from paceline_core.story.events import Events
 
 PREFIX = re.compile(rb"^(\S+ )\S+ ", re.MULTILINE)  # A stored line's time, and its process.
 NO_RECORD = "it has no record, which needs --storage, or `record.to`, `results.to` or `checkpoint.to` in its spec"
@@ -34,13 +34,13 @@ NO_RECORD = "it has no record, which needs --storage, or `record.to`, `results.t
 class Record:
     """The folder of one record, or that of a training's name, which stands for its newest record.
 
-    `fallback` is the folder of the checkpoints, beside which an older trainer saves its report. `known` are the events
-    in the training's status, if it still exists.
+    `fallback` is the folder of the checkpoints, beside which an older trainer saves its report. `training` is None if
+    it has been deleted, or is known only by this address.
     """
 
     location: Location
     fallback: Location | None = None
-    known: Events = field(default_factory=Events)
+    training: TrainingInfo | None = None
 
     @classmethod
     def of_training(cls, training: TrainingInfo) -> "Record | None":
@@ -51,8 +51,10 @@ class Record:
             folder = record_policy.location(checkpoints, training.name, training.uid)
         if not folder:
             return None
-        fallback = Location.of_policy(training.resource, "checkpoint") if checkpoints else None
-        return cls(Location.of_folder(training.resource, folder), fallback, events.of_status(training.status))
+        fallback = None
+        with suppress(SpecError):  # The checkpoints may be on a volume that only the training's pods can reach.
+            fallback = Location.of_policy(training.resource, "checkpoint")
+        return cls(Location.of_folder(training.resource, folder), fallback, training)
 
     @classmethod
     def of_address(cls, address: str, user: int | None = None) -> "Record":
@@ -71,8 +73,10 @@ class Record:
 
     def download(self, api: Api | None, parent: Path) -> Run:
         """Download the story, the curves and the last lines into a new run folder in `parent`. Raises SpecError."""
+        known = None if self.training is None else events.of_status(self.training.status)
+        phase = None if self.training is None else self.training.phase
         try:
-            files = _files(api, self.location, "record", msgspec.json.encode(self.known).decode())
+            files = _files(api, self.location, "record", msgspec.json.encode(known).decode())
         except SpecError as error:
             is_missing = isinstance(error, OldImage) or saved_reports.NO_REPORT in str(error)
             is_of_name = not stored_record.is_record_folder(self.location.url)
@@ -80,7 +84,9 @@ class Record:
             if not is_missing or older is None:
                 raise
             files = _files(api, older, "report")
-        return saved_reports.to_run(files, self.known.result or None, parent)
+            if known is not None and known.incidents:
+                files[EVENTS] = msgspec.json.encode(known)
+        return saved_reports.to_run(files, phase, parent)
 
     def log(self, api: Api | None, query: LogQuery) -> Iterator[bytes]:
         """Yield a pod's log in its stored form, in chunks of whole lines. Raises SpecError."""
@@ -89,6 +95,11 @@ class Record:
             for data in store.stream("record-log", "", msgspec.json.encode(query).decode()):
                 lines, end, rest = (rest + data).rpartition(b"\n")
                 yield lines + end
+
+
+def may_have_logs(training: TrainingInfo) -> bool:
+    """Return True if a training has a record, and is past the wait for its first pods."""
+    return "record" in training.status and (training.phase != "Pending" or training.attempt > 0)
 
 
 def of_deleted(api: Api, name: str) -> Record:

@@ -92,7 +92,7 @@ class Client:
         try:
             return pod_logs.read(self.api, training, replica, LogOptions(tail))
         except pod_logs.NoPod:
-            record = Record.of_training(training) if "record" in training.status else None
+            record = Record.of_training(training) if records.may_have_logs(training) else None
             if record is None:
                 raise
         chunks = record.log(self.api, LogQuery(replica, tail=tail))

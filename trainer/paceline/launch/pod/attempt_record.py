@@ -102,8 +102,10 @@ class AttemptRecord:
             return
         with suppress(OSError, msgspec.DecodeError):
             timelines = msgspec.json.decode((self.scratch / timeline_recorder.FILE).read_bytes(), type=list[Timeline])
-            kept = tuple(each if self._has_logs else replace(each, stalls=()) for each in timelines)
-            self._state = replace(self._state, timelines=kept)
+            # A coordinator that replaces a lost one begins another timeline, and does not know the earlier ones.
+            known = {each.began: each for each in (*self._state.timelines, *timelines)}.values()
+            kept = tuple(each if self._has_logs else replace(each, stalls=()) for each in known)
+            self._state = replace(self._state, timelines=kept[-layout.MAX_TIMELINES :])
 
     def _details(self) -> dict[str, bytes]:
         files: dict[str, bytes] = {}

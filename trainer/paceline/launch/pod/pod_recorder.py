@@ -38,7 +38,7 @@ LATE_INTERVALS = 2  # The record is behind once a line has waited for this many 
 REFUSED_INTERVALS = 4  # The pause after an error that only a person can cure.
 GROWTH = 1.25  # A delay is reported again once it has grown by this factor.
 MAX_ATTEMPTS = 4  # The most attempts whose uploads wait in memory.
-MAX_EVENTS = 50  # The latest incidents and attempts that each piece repeats.
+MAX_EVENTS = 200  # The latest incidents and attempts that each piece repeats.
 NO_ANSWER = "the storage has not answered"
 
 

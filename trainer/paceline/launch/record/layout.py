@@ -35,6 +35,7 @@ ENDS = "ends"
 DETAILS_GROUP = "details"
 DETAILS = (STATUS, code_profile.FILE, step_log.FILE)
 GROUP_SIZE = 1000
+MAX_TIMELINES = 20  # Of one attempt, which has another for each replacement of its coordinator.
 PIECE_BYTES = 8 << 20  # The most that an object store takes in one request.
 PIECE_TEXT_BYTES = 64 << 20  # The limit for a piece before compression.
 # The outcomes of a writer's processes.
@@ -85,7 +86,7 @@ class State(Struct, frozen=True, omit_defaults=True):
     # Only witnesses have the rest.
     manifest: str = ""
     events: Events = Events()
-    timelines: Annotated[tuple[Timeline, ...], Meta(max_length=100)] = ()
+    timelines: Annotated[tuple[Timeline, ...], Meta(max_length=MAX_TIMELINES)] = ()
 
 
 class BlockHeader(Struct, frozen=True):

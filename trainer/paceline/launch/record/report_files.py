@@ -7,7 +7,7 @@ of each witness in each attempt, and only the pods of incidents and the first fe
 import io
 import tarfile
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, product
 from typing import Any
@@ -24,9 +24,10 @@ from paceline.launch.record import layout, stored_logs, stored_record
 from paceline.launch.record.layout import State, Writer
 from paceline.launch.record.stored_record import CORRUPT, StoredRecord, StoredWriter, in_parallel
 from paceline_core.errors import SpecError
+from paceline_core.failures import policy
 from paceline_core.manifest.record_policy import WITNESSES
 from paceline_core.story import events
-from paceline_core.story.events import FAILED, RESTARTED, Attempt, Events, Incident
+from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Attempt, Events, Incident
 from paceline_core.story.timeline import Timeline
 
 MAX_ATTEMPTS = 200  # The latest ones are read.
@@ -42,18 +43,19 @@ CLOCK_SECONDS = 2.0  # A pod that seems to have started this shortly before an i
 def read(location: str, known: Events | None = None) -> dict[str, bytes]:
     """Return the files of the record at a location, or else of the report that an earlier release has saved there.
 
-    `known` are the events in the training's status. Raises SpecError, OSError or the store's errors.
+    `known` are the events in the training's status, if it still exists. Raises SpecError, OSError or the store's
+    errors.
     """
     record = stored_record.find(location)
     if record is None and stored_record.is_record_folder(location):
         raise SpecError([f"{location}: {saved_reports.NO_REPORT}, because no pod has stored anything there yet"])
-    return saved_reports.read(location) if record is None else _Collection(record, known or Events()).files()
+    return saved_reports.read(location) if record is None else _Collection(record, known).files()
 
 
 class _Collection:
     """One reading of a record."""
 
-    def __init__(self, record: StoredRecord, known: Events) -> None:
+    def __init__(self, record: StoredRecord, known: Events | None) -> None:
         self._record = record
         self._attempts = record.attempts()[-MAX_ATTEMPTS:]
         listed = in_parallel(lambda pair: record.writers(*pair), product(self._attempts, WITNESSES))
@@ -81,22 +83,42 @@ class _Collection:
 
     def _events(self) -> Events:
         starts = [Attempt(each.writer.attempt, _seconds(each.writer)) for each in reversed(self._witnesses)]
-        told = events.merged(Events(tuple(starts)), *(state.events for state in self._states), self._known)
-        told = events.merged(Events(incidents=tuple(self._untold_incidents(told))), told)
+        told = events.merged(Events(tuple(starts)), *(state.events for state in self._states), self._known or Events())
+        *earlier_attempts, last_attempt = self._attempts
+        untold = (self._untold_failure(told, attempt, RESTARTED) for attempt in earlier_attempts)
+        told = events.merged(Events(incidents=tuple(filter(None, untold))), told)
+        # The operator decides on a failure after it, when no witness may be left to store that the training has ended.
+        if self._known is None and not told.result and (last := self._untold_failure(told, last_attempt, FAILED)):
+            told = events.merged(told, Events((), (last,), "Failed", last.message, last.time))
         earlier, latest = told.incidents[:-MAX_EXPLAINED], told.incidents[-MAX_EXPLAINED:]
         return replace(told, incidents=(*earlier, *in_parallel(self._with_evidence, latest)))
 
-    def _untold_incidents(self, told: Events) -> Iterable[Incident]:
-        """Yield the failures that only their own pods have stored, because no message of the operator has arrived."""
-        explained = {incident.attempt for incident in told.incidents}
-        for attempt in self._attempts[:-1]:
-            failed = [] if attempt in explained else self._failed(attempt)
-            for writer in failed[:1]:
-                with suppress(ValueError):
-                    record = saved_reports.PodRecord.model_validate(self._end(writer))
-                    if record.failure is not None:
-                        message = f"{record.failure.replica}: {record.failure.message}"[: events.MESSAGE_LENGTH]
-                        yield Incident(record.time or _seconds(writer), attempt, writer.pod, RESTARTED, message)
+    def _untold_failure(self, told: Events, attempt: int, action: str) -> Incident | None:
+        """Return the root cause of an attempt's failure if only its pods have stored it, and not the operator."""
+        own = [incident for incident in told.incidents if incident.attempt == attempt]
+        if any(incident.action != REPLACED for incident in own):
+            return None
+        outcomes = self._outcomes[attempt]
+        replaced = {incident.replica: incident.time for incident in own}
+        started = {writer.pod: writer.start for writer in sorted(outcomes)}
+        failed = [
+            writer
+            for writer in self._failed(attempt)
+            if writer.start == started[writer.pod] and replaced.get(writer.pod, 0.0) < _seconds(writer)
+        ]
+        # In a suspension, a pod may lose its peers before it gets its own signal.
+        if layout.STOPPED in outcomes.values() and all(outcomes[writer] == layout.VICTIM for writer in failed):
+            return None
+        ends = {}
+        for writer in failed[:MAX_LOGS]:
+            with suppress(ValueError):
+                if end := saved_reports.PodRecord.model_validate(self._end(writer)).end():
+                    ends[end] = writer
+        if not ends:
+            return None
+        cause = policy.by_blame(ends)[0]
+        message = f"{cause.replica}: {cause.message}"[: events.MESSAGE_LENGTH]
+        return Incident(cause.time or _seconds(ends[cause]), attempt, ends[cause].pod, action, message)
 
     def _with_evidence(self, incident: Incident) -> Incident:
         if not layout.POD.fullmatch(incident.replica):

@@ -49,7 +49,7 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
         case ["report", training]:
             yield _packed(report_files.read(training))
         case ["record", folder, events]:
-            yield _packed(report_files.read(folder, msgspec.json.decode(events, type=Events)))
+            yield _packed(report_files.read(folder, msgspec.json.decode(events, type=Events | None)))
         case ["record-log", folder, query]:
             yield from _log(folder, msgspec.json.decode(query, type=LogQuery))
         case ["newest-checkpoint", training]:

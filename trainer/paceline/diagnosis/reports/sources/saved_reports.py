@@ -36,8 +36,7 @@ from paceline_core.lifecycle.launch import pods_of
 from paceline_core.result import Failure, Restart, Result
 from paceline_core.spec import DistributedTraining, TrainingSpec
 from paceline_core.status import Status
-from paceline_core.story import events
-from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events, Incident
+from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events
 from paceline_core.text_length import TEXT_LENGTH
 
 FOLDER = "reports"
@@ -116,11 +115,9 @@ def read(location: str) -> dict[str, bytes]:
 
 
 def to_run(files: Mapping[str, bytes], phase: str | None = None, parent: Path = run_folders.RUNS) -> Run:
-    """Write a report's files as a folder in `parent`. `phase` is the operator's result, if known. Raises SpecError."""
+    """Write a report's files as a folder in `parent`. `phase` is the training's, if known. Raises SpecError."""
     result = _result(files, phase)
     contents = {name: files[name] for name in (*SHARED_FILES, *STORY_FILES) if name in files}
-    if EVENTS in files:
-        contents[EVENTS] = msgspec.json.encode(_concluded(_events(files), result))
     contents[RESULT] = json_text.dumps(result.to_json()).encode()
     for records, suffix in zip(_records(files), ("log", "failed.log"), strict=True):
         for record in records:
@@ -149,7 +146,9 @@ def _result(files: Mapping[str, bytes], phase: str | None) -> Result:
     told = _events(files)
     phase = phase or told.result or None
     error = None
-    if phase != "Succeeded" and (failed := [end for record in records if (end := record.end())]):
+    # A record says whether the training has failed. In an older report, any failed pod means that.
+    may_have_failed = phase == "Failed" or (phase is None and EVENTS not in files)
+    if may_have_failed and (failed := [end for record in records if (end := record.end())]):
         error = failure_of(policy.decide(failed, training.spec, policy.Policy(), policy.History()), status, {})
     # The coordinator of a command stores nothing.
     pods = training.spec.workers.replicas if training.spec.runs_command else len(pods_of(training.spec))
@@ -178,7 +177,7 @@ def _result_of_record(
     started = min((attempt.started for attempt in told.attempts), default=0.0)
     last = told.incidents[-1] if told.incidents else None
     current = max((attempt.number for attempt in told.attempts), default=0)
-    if not told.result and last and (last.action, last.attempt) == (RESTARTED, current):
+    if outcome in ("Unknown", "Interrupted") and last and (last.action, last.attempt) == (RESTARTED, current):
         outcome = "Restarted"  # The next attempt has stored nothing yet.
     if outcome == "Failed" and error is None and told.message:  # For example, it has exceeded its deadline.
         culprit = last.replica if last and last.action == FAILED else "paceline"
@@ -193,7 +192,8 @@ def _result_of_record(
     full = [index for index, restart in enumerate(restarts) if not restart.alone]
     if full and status.checkpoint:
         restarts[full[-1]] = msgspec.structs.replace(restarts[full[-1]], step=status.checkpoint.resumed_from)
-    ended = told.ended or max((record.time for record in records if record.time), default=None)
+    last_end = max((record.time for record in records if record.time), default=None)
+    ended = told.ended or (last_end if outcome in ("Succeeded", "Failed", "Ended", "Interrupted") else None)
     seconds = None if ended is None else max(0.0, ended - started)
     return Result.of(outcome, training.metadata.name, status, started, seconds, restarts, error)
 
@@ -203,16 +203,6 @@ def _events(files: Mapping[str, bytes]) -> Events:
         return msgspec.json.decode(files.get(EVENTS, b"{}"), type=Events)
     except msgspec.DecodeError as error:
         raise SpecError([f"{EVENTS} of the record is corrupt: {error}"]) from None
-
-
-def _concluded(told: Events, result: Result) -> Events:
-    """Return the events with the failure that has ended the training, if no message of the operator has it."""
-    if result.result != "Failed" or result.error is None or told.result or not told.attempts:
-        return told
-    time = min(GREATEST_TIME, told.attempts[0].started + (result.duration_seconds or 0.0))
-    error = result.error
-    last = Incident(time, told.attempts[-1].number, error.replica, FAILED, result.failure, traceback=error.traceback)
-    return events.merged(told, Events(incidents=(last,)))
 
 
 def _records(files: Mapping[str, bytes]) -> tuple[list[PodRecord], list[PodRecord]]:

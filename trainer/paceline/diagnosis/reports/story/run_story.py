@@ -20,7 +20,7 @@ from paceline.diagnosis.reports import steps_csv
 from paceline.diagnosis.reports.story import timeline_recorder
 from paceline.diagnosis.reports.story.timeline_recorder import FIRST_LOCAL_ATTEMPT, Sample, TimelineRecorder
 from paceline_core.errors import SpecError
-from paceline_core.result import Result
+from paceline_core.result import Failure, Result
 from paceline_core.story import account
 from paceline_core.story.account import Story
 from paceline_core.story.events import (
@@ -46,7 +46,8 @@ def read(folder: Path, name: str, result: Result) -> Story:
     started = _started(result)
     events = events or events_of(result, started)
     if not events.result and result.result != Result().result:
-        ended = None if started is None else _time(started + (result.duration_seconds or 0.0))
+        seconds = result.duration_seconds
+        ended = None if started is None or seconds is None else _time(started + seconds)
         events = replace(events, result=result.result, message=result.failure, ended=ended)
     return account.tell(name, events, timelines)
 
@@ -63,7 +64,11 @@ def events_of(result: Result, started: float | None) -> Events:
         incidents.append(Incident(time, attempts[-1].number, restart.replica, action, restart.message))
         if not restart.alone:
             attempts.append(Attempt(attempts[-1].number + 1, time))
-    if error := result.error:
+    if result.result == "Failed" and result.failure:
+        error = result.error
+        if error is None:  # An observed job has only an explanation.
+            ranks = result.explanation.workers if result.explanation else ()
+            error = Failure(f"worker-{ranks[0]}" if ranks else "")
         time = _time(started + (result.duration_seconds or 0.0))
         last = Incident(time, attempts[-1].number, error.replica, FAILED, result.failure, traceback=error.traceback)
         incidents.append(last)

@@ -10,7 +10,7 @@ from paceline.diagnosis.reports.formatting import counted, duration
 from paceline_core.story.account import AttemptSummary, Cost, Story
 from paceline_core.story.events import FAILED, MESSAGE_LENGTH, REPLACED, RESTARTED, Incident
 
-ACTIONS = {RESTARTED: "restarted all processes", REPLACED: "replaced it alone", FAILED: "ended the training"}
+ACTIONS = {RESTARTED: "restarted all processes", REPLACED: "replaced it alone", FAILED: "the training failed"}
 # These keep the story within a screen of 24 lines.
 SHOWN_INCIDENTS = 3
 MESSAGE_LINES = 3
@@ -85,7 +85,7 @@ def steps(attempt: AttemptSummary) -> str:
 
 def lines(story: Story, width: int, state: str = "") -> list[str]:
     """Return the story for a terminal of this width. `state` describes a training that has no result yet."""
-    result = printable(story.result or state or "No result yet", NAME_LENGTH)
+    result = printable(story.result or state or "No result recorded", NAME_LENGTH)
     name = printable(story.training, NAME_LENGTH)
     if not story.attempts and not story.costs:
         return [f"{name}: {result}", *_wrapped(story.message, width)]
@@ -96,13 +96,14 @@ def lines(story: Story, width: int, state: str = "") -> list[str]:
     text.append(period + "".join(f"; attempt {last.number} made {steps(last)}" for last in story.attempts[-1:]))
     numbered = list(enumerate(story.costs, 1))
     if (hidden := len(numbered) - SHOWN_INCIDENTS) > 0:
-        text += ["", f"{counted(hidden, 'earlier incident')} not shown; `-o json` and `paceline report` have all."]
+        text += ["", f"{counted(hidden, 'earlier incident')} not shown; `-o json` and `paceline report` have more."]
     for number, cost in numbered[-SHOWN_INCIDENTS:]:
         incident = cost.incident
         reason = f": {printable(incident.reason, NAME_LENGTH)}" if incident.reason else ""
         when = f"{clock(incident.time, spans_days(story))}, attempt {incident.attempt}"
         text += ["", f"{number}. {when}, {culprit(incident)}{reason}", *_wrapped(cause(incident), width)]
-        text.append(f"{INDENT}Paceline {action(incident)}. Lost time: {lost_time(cost)}.")
+        done = "The training failed" if incident.action == FAILED else f"Paceline {action(incident)}"
+        text.append(f"{INDENT}{done}. Lost time: {lost_time(cost)}.")
     return [*text, *(["", caveat(story)] if caveat(story) else [])]
 
 
