@@ -162,10 +162,10 @@ TRAINING = ForwardCalls("train.py:22", 41, 0, 40)
     ],
     ids=["extra forward", "skipped backward", "a GAN's generator", "one call ahead"],
 )  # fmt: skip
-def test_mismatch_says_where_the_ranks_parted(first, second, expected) -> None:
+def test_mismatch_says_where_the_ranks_diverged(first, second, expected) -> None:
     def waiting(rank: int, operation: str, calls) -> Process:
         traffic = Traffic({"0": 9}, ("0",), (Collective("0", 9, operation),), tuple(calls))
         return Process(rank, idle=Idle(60, True, "train.py:22", traffic=traffic), end=ProcessEnd(is_stopped=True))
 
     message = explain([waiting(0, "broadcast", first), waiting(1, "all_reduce", second)]).message
-    assert (message.partition("; they parted when ")[2] or None) == expected
+    assert (message.partition("; the ranks diverged when ")[2] or None) == expected

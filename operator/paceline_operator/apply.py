@@ -1,4 +1,4 @@
-"""Apply a decision: delete pods, give orders to those that stay, and create pods with the objects that they need."""
+"""Apply a decision: delete pods, send stop or restart orders to the pods that are kept, and create missing objects."""
 
 import functools
 import logging
@@ -122,7 +122,10 @@ class Applier:
         of_accounts: dict[str, list[str]] = {}
 
         async def with_secrets(built: Object) -> Object:
-            """Keep the service account's pull secrets, which the API server adds only to a pod that has none."""
+            """Add the service account's pull secrets to a pod that lists only those of the runtime image.
+
+            The API server adds the service account's secrets only to a pod that lists none.
+            """
             own = [secret["name"] for secret in built["spec"].get("imagePullSecrets", ())]
             if not (observed.state.injection and own and tuple(own) == observed.state.injection.pull_secrets):
                 return built
@@ -165,7 +168,10 @@ class Applier:
         self._cache.record_pod(Key(subject.namespace, subject.name), created)
 
     async def _order(self, key: Key, pod: Pod, metadata: Object) -> None:
-        """Give a pod an order. If the operator may not change pods, delete it, so that it is recreated."""
+        """Patch a stop or restart order into a pod's metadata.
+
+        If the API server refuses the patch, delete the pod so that it is recreated.
+        """
         try:
             self._cache.record_pod(key, await self._cluster.patch_pod(key.namespace, pod.name, pod.version, metadata))
         except CallFailed as error:
@@ -219,7 +225,7 @@ def _builders(subject: Subject, observed: Observed) -> Callable[[Role, ServerRes
 
 
 def _orders(subject: Subject, observed: Observed, decision: Decision) -> list[tuple[Pod, Object]]:
-    """Return the pods that get an order, each with the change to its metadata."""
+    """Return the pods to stop or restart in place, each with the metadata patch that orders it to do so."""
     builder = _builders(subject, observed)
     orders = [(pod, pods.stop_order(pod.attempt, grace, observed.now)) for pod, grace in decision.stop]
     for pod in decision.restart:

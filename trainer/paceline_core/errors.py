@@ -49,7 +49,11 @@ class UsageError(PacelineError):
 
 
 class ResultsNotSaved(PacelineError):
-    """A script has succeeded, but its pod could not save the results."""
+    """A pod could not save its results, whether its script succeeded, failed or was stopped.
+
+    It is also raised before the script starts, if the storage refuses writes or the files to restore do not fit on
+    the disk.
+    """
 
 
 class ModelMismatch(UsageError):

@@ -29,8 +29,8 @@ SPREAD_SECONDS = 5.0  # After a fault, the other nodes get this long to show tha
 def classified(observed: Observed, failed: Sequence[End]) -> list[End]:
     """Return the failures with `is_hardware` corrected by what the cluster shows.
 
-    A pod's own failure on a node that a health checker has marked is a hardware fault. An error that most nodes have at
-    once is not.
+    A pod that failed by itself on a node that a health checker has marked counts as a hardware fault. An error that
+    occurs on most nodes at once does not.
     """
     nodes = {end.replica: observed.by_replica[end.replica].node for end in failed}
     faulty = {nodes[end.replica] for end in failed if end.is_hardware}
@@ -93,7 +93,10 @@ def after_failures(observed: Observed, failed: Sequence[End], restarts_all: bool
 
 
 def after_waiting(observed: Observed, state: PersistedState) -> PersistedState:
-    """Return the state with broken nodes allowed again, if they kept a pod unscheduled for the start timeout."""
+    """Return the state without the "broken" mark on nodes whose exclusion left a pod unscheduled for too long.
+
+    The limit is the start timeout.
+    """
     if not any(record.is_broken for record in state.nodes):
         return state
     since = observed.now - observed.spec.run_policy.start_timeout_seconds

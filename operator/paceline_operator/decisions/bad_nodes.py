@@ -57,7 +57,7 @@ def held_back(observed: Observed) -> list[Pod]:
 
 
 def after_failures(observed: Observed, failed: Sequence[End]) -> PersistedState:
-    """Return the state with a strike against the node of these failures, unless they span several nodes."""
+    """Return the state with a strike added to the node where these failures occurred, if there is only one node."""
     suspects = [(observed.by_replica[end.replica], end) for end in failed if _is_suspicious(observed, end)]
     if len({pod.node for pod, _ in suspects}) != 1:
         return observed.state
@@ -97,7 +97,7 @@ def _is_suspicious(observed: Observed, end: End) -> bool:
 
 
 def after_report(observed: Observed, state: PersistedState) -> PersistedState:
-    """Return the state with what the training's latest report says about hanging and slow workers."""
+    """Return the state updated from the latest report: track the straggler, and add strikes to slow or hung nodes."""
     state = replace(state, nodes=_records(observed, state))
     if observed.reported_at is None:
         return state

@@ -101,7 +101,7 @@ def ended_servers(observed: Observed) -> EndedServers | None:
 
 
 def to_release(observed: Observed, decision: Decision) -> list[Pod]:
-    """Return the succeeded pods whose label that protects them from deletion can be removed.
+    """Return the succeeded pods that no longer need the label that protects them from deletion.
 
     That is safe once the status records their success, the training has finished, or the decision deletes them.
     """

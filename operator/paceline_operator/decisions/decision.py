@@ -53,9 +53,9 @@ def finish(observed: Observed, result: str, reason: str, message: str) -> Decisi
 
 
 def clear(observed: Observed, pods: Sequence[Pod]) -> Decision:
-    """Return a decision that deletes these pods, each once it has transferred its results.
+    """Return a decision that deletes these pods, except those that are still transferring their results.
 
-    Those that are overdue or on a lost node are force-deleted, unless only a finalizer holds them.
+    Pods that are overdue or on a lost node are force-deleted, unless they have a finalizer.
     """
     is_lost = partial(lost_nodes.cannot_answer, observed)
     kill = tuple(p for p in pods if (observed.is_overdue(p) or is_lost(p)) and not p.finalizers)

@@ -23,7 +23,7 @@ def explained(observed: Observed, end: End) -> str:
 
 
 def _hint(observed: Observed, end: End) -> str | None:
-    """Return what to change in the manifest, if the failure points to one of its settings."""
+    """Return advice on what to change in the manifest, if a manifest setting may have caused the failure."""
     return (
         template_hints.about_user(observed, end)
         or template_hints.about_istio(observed, end)

@@ -187,7 +187,10 @@ def _report_may_be_stale(observed: Observed, pod: Pod) -> bool:
 
 
 def _cause_of_victims(observed: Observed, victims: Sequence[Pod]) -> End | None:
-    """Return the failure that the victims were waiting on: a lost node, a slow start or a missing pod, or None."""
+    """Return the problem that made the victims fail: a lost node, a slow start or a missing pod.
+
+    Return None if none is found.
+    """
     lost = next((p for p in observed.current if p.unreachable or p.node in observed.contacts.silent), None)
     if lost is not None:
         return End(lost.replica, pod_ends.NODE_LOST, f"{lost.replica}: its node is unreachable", is_disruption=True)

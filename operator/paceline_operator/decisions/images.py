@@ -68,7 +68,10 @@ def from_the_start(observed: Observed) -> Decision | None:
 
 
 def without_copy(observed: Observed) -> Decision | None:
-    """Return the decision to drop an optional injection and use the image's Paceline, or None if that cannot be."""
+    """Return the decision to stop injecting Paceline and use the version in the user's image.
+
+    Return None if the injection is required, or if the training has already run with it.
+    """
     state = observed.state
     has_run = state.joined or state.attempt or state.lost_pods  # Then the copy works, and the problem may pass.
     if state.injection is None or not state.injection.is_optional or has_run:

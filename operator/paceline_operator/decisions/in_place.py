@@ -40,7 +40,10 @@ class Received:
 
 
 def as_reported(pods: Sequence[Pod], reports: Mapping[str, Received]) -> list[Pod]:
-    """Return the pods with the state of their processes, where that differs from their containers'."""
+    """Return the pods updated with the process state that their entrypoints report.
+
+    That state can differ from the container's, because the container keeps running during an in-place restart.
+    """
     return [_as_reported(pod, reports[pod.uid]) if pod.uid in reports else pod for pod in pods]
 
 
@@ -72,7 +75,10 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
 
 
 def awaits_reports(observed: Observed) -> bool:
-    """Return True if a decision could go wrong because a pod that looks as if it runs may be waiting."""
+    """Return True if the decision must wait for the entrypoints' reports.
+
+    Without a report, a pod that is waiting for an in-place restart looks like one that is still training.
+    """
     state = observed.state
     if not observed.is_linking:
         return False
@@ -81,7 +87,7 @@ def awaits_reports(observed: Observed) -> bool:
 
 
 def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[Pod], list[Pod]]:
-    """Return those of the pods that belong to this failed attempt and can serve the next one, and the others."""
+    """Split the pods into those that can restart in place after the failed `attempt`, and those that cannot."""
     if observed.spec.run_policy.restart_strategy is RestartStrategy.RECREATE or observed.scales:
         return [], list(pods)
     if attempt == observed.state.attempt and not observed.state.joined and any(map(has_failed_again, pods)):
@@ -128,7 +134,7 @@ def timed_out(observed: Observed, pod: Pod) -> End | None:
 
 
 def to_stop(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Pod, float], ...]:
-    """Return the pods that need an order to stop, or one with a shorter grace period, each with that period."""
+    """Return (pod, grace period) for each kept pod that needs a stop order, or a new one with a shorter period."""
     worker_grace = recovery.worker_grace(observed.spec, Timeouts(), may_save=_workers_may_save(observed))
     orders = []
     for pod in kept:
@@ -140,9 +146,9 @@ def to_stop(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Pod, float],
 
 
 def stop_for_results(observed: Observed, pods: Sequence[Pod]) -> tuple[list[Pod], tuple[tuple[Pod, float], ...]]:
-    """Return the workers of a failed training that exit by themselves after saving their results, and their orders.
+    """Return the worker pods of a failed training that should not be deleted yet, and the stop orders to send.
 
-    Deleting them would leave only the grace period for that.
+    These pods exit by themselves after saving their results. Deleting them would leave only the grace period for that.
     """
     if observed.spec.results is None or observed.state.result != "Failed":
         return [], ()

@@ -136,7 +136,7 @@ def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
 
 
 def _end_of_broken_link(observed: Observed) -> dict[str, tuple[str, str]]:
-    """Choose the node to give up when some nodes cannot reach each other, and return it as `given_up` does.
+    """Choose the node to give up when some nodes cannot reach each other, and return it with a reason.
 
     It is the node with the most broken links. Ties go to a node without servers, and then to the one with the fewest
     pods.

@@ -42,7 +42,7 @@ def needs_dry_run(observed: Observed) -> bool:
 
 
 def report(observed: Observed, progress: TrainingProgress | None) -> CheckpointStatus | None:
-    """Return what the training reports about its checkpoints, or left in its termination message."""
+    """Return the checkpoint status from the training's live report, or else from a termination message, or None."""
     if progress:
         return progress.checkpoint
     return training_answer.checkpoint_at_failure([*observed.current, *observed.last_seen])

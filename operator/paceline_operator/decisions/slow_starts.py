@@ -51,7 +51,7 @@ def cause(observed: Observed, victims: Sequence[Pod]) -> End | None:
 
 
 def may_pass(behind: End) -> bool:
-    """Return True if the failure is a slow start, or another obstacle to starting that may resolve by itself."""
+    """Return True if the failure is a slow start, or another startup problem that may resolve by itself."""
     return behind.reason in (SLOW_START, *PASSING)
 
 

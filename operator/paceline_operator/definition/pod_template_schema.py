@@ -19,7 +19,7 @@ UNKNOWN = "x-kubernetes-preserve-unknown-fields"
 
 
 def with_kubernetes_fields(own: Schema) -> Schema:
-    """Extend Paceline's own template schema with every other field that Kubernetes defines."""
+    """Extend Paceline's pod template schema with every other field that Kubernetes defines."""
     schema = _merged(_type_schema(f"{CORE}.PodTemplateSpec"), own)
     schema["properties"]["metadata"] = _metadata(own["properties"]["metadata"]["description"])
     return schema

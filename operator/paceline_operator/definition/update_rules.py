@@ -47,7 +47,10 @@ def _is_idle(old: str) -> str:
 
 
 def of_resource() -> list[Schema]:
-    """Return the rules that depend on the status, which those of the spec cannot see."""
+    """Return the update rules that read the status.
+
+    They belong on the whole resource, because a rule on the spec cannot see the status.
+    """
     idle = _is_idle("oldSelf")
     templates = [f"{member}.template" for member in ("workers", *MEMBERS.values())]
     return [

@@ -17,7 +17,7 @@ NODE_NAME = re.compile(r"(?=.{1,253}$)[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([
 
 @dataclass(frozen=True)
 class Sighting:
-    """An error on a node that is not held against it unless it recurs there."""
+    """An error that was seen once on a node. The node is blamed only if the same error occurs there again."""
 
     symptom: str
     replica: str

@@ -127,7 +127,7 @@ class Observed:
 
     @cached_property
     def contacts(self) -> Contacts:
-        """Return which of the nodes answer."""
+        """Return a snapshot of which of the training's nodes are reachable."""
         return Contacts(self.pods, self.linked, self.probes, self.now)
 
     def ranks_of(self, pod: Pod) -> Sequence[int]:
@@ -215,7 +215,7 @@ class Observed:
         return len(servers) == wanted and all(p.phase == "Succeeded" for p in servers)
 
     def _is_unneeded(self, pod: Pod) -> bool:
-        """Return True if the pod is a replacement that still has not exited well after all servers have ended."""
+        """Return True if the pod is a replacement that is still running long after all servers have ended."""
         if self.spec.results is not None:
             return False  # It may be waiting for the client to fetch its results.
         return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + UNNEEDED_SECONDS
@@ -226,7 +226,9 @@ class Observed:
 
 
 def failed_on_its_own(pod: Pod) -> bool:
-    """Return True if the pod's script or Paceline failed it, rather than a signal or another process."""
+    """Return True if the pod failed with an error in its script or in Paceline, and not by a signal or a peer's
+    failure.
+    """
     if pod.phase != "Failed" or pod.stopped or pod.end is None:
         return False
     return 0 < pod.end.code <= SIGNALLED and not pod.end.details.get("victim")

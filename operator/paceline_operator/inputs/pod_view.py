@@ -148,7 +148,7 @@ class Pod:
 
 
 class Ends(TypedDict):
-    """The fields of a Pod that say when it ended."""
+    """The time at which a pod ended (`finished`), and the time at which the operator counts it as `noticed`."""
 
     finished: float | None
     noticed: float | None
@@ -268,7 +268,10 @@ def _running_init_container(status: Object) -> str:
 
 
 def _started(scheduled: float | None, status: Object, main: Object) -> float | None:
-    """Return when the pod was scheduled plus how long its node took to start it, so that no two clocks are compared."""
+    """Return when the pod's main container started, or None if that is unknown.
+
+    The result is the scheduling time plus the startup duration on the node, so that two clocks are never compared.
+    """
     state = main.get("state", {})
     started = seconds((state.get("running") or state.get("terminated") or {}).get("startedAt"))
     accepted = seconds(status.get("startTime"))
@@ -278,7 +281,11 @@ def _started(scheduled: float | None, status: Object, main: Object) -> float | N
 
 
 def _end_of_grace(item: Object) -> float | None:
-    """Return when the grace period has ended on the API server's clock and, if it saw the start, on the operator's."""
+    """Return when a terminating pod's grace period ends, or None if the pod is not being deleted.
+
+    This is the later of the API server's deadline and the deadline by the operator's clock, if the operator saw the
+    deletion begin.
+    """
     seen = item.get("leaving")
     metadata = item["metadata"]
     deadline = seconds(metadata.get("deletionTimestamp"))
@@ -335,7 +342,10 @@ def _end(terminated: Object | None, status: Object) -> ContainerExit | None:
 
 
 def _eviction(status: Object) -> ContainerExit | None:
-    """Return the end of a pod evicted for its own resource use. An eviction for the node's sake has a condition."""
+    """Return the exit record of a pod that was evicted for its resource use, or None.
+
+    An eviction because of node pressure is recognized by a pod condition instead.
+    """
     evicted = status.get("phase") == "Failed" and status.get("reason") == EVICTED
     return ContainerExit(-1, EVICTED, status.get("message", "")) if evicted else None
 

@@ -195,7 +195,7 @@ def checkpoint_at_failure(pods: Sequence[Pod]) -> CheckpointStatus | None:
 
 
 def caveats(pods: Sequence[Pod]) -> list[str]:
-    """Return what the control server reported about the training's health, the launcher, skipped updates and saves."""
+    """Return warnings from the control server's final summary: health, launcher, skipped updates and failed saves."""
     data = next((p.end.details.get("summary") for p in pods if p.end and not p.is_worker and p.ordinal == 0), None)
     summary = Summary.from_json(data) if isinstance(data, dict) else Summary()
     messages = [warning.message for warning in _health(summary)]

@@ -31,8 +31,8 @@ class OwnedObjects:
     ) -> None:
         """Create the missing objects.
 
-        `secret` is the training's last known Secret. `runs` means that a pod is only being replaced. `trusted` means
-        that running pods trust that Secret's CA and no other.
+        `secret` is the training's last known Secret. `runs` means that the training is running and only a pod is being
+        replaced. `trusted` means that running pods trust that Secret's CA and no other.
 
         Raises Conflict or ObjectRefused, the latter also if an object of the same name belongs to someone else.
         """
@@ -65,7 +65,10 @@ class OwnedObjects:
         return {key for kind, key in candidates if self.differs(kind, key, listed.get((kind, key)))}
 
     def differs(self, kind: str, key: Key, version: str | None) -> bool:
-        """Return True if this version (None if deleted) is unexpected, and make the next `update` check the object."""
+        """Return True if an object's resource version is not the last one seen, and make the next `update` check it.
+
+        `version` is None for a deleted object.
+        """
         if key not in self._settled or self._settled[key][1][kind] == version:
             return False
         del self._settled[key]

@@ -59,7 +59,10 @@ def of_pod(training: str, role: Role, ordinal: int, attempt: int) -> dict[str, s
 
 
 def merged(of_template: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """Return a pod's labels. Its template may set MANAGED_BY, as Helm charts do, but not those that identify it."""
+    """Merge the template's labels with the operator's labels (`own`).
+
+    The operator's labels win, except for MANAGED_BY, which Helm charts set in templates.
+    """
     return {**of_template, **own} | {name: value for name, value in of_template.items() if name == MANAGED_BY}
 
 
@@ -69,10 +72,10 @@ def of_injection(injection: Injection) -> str:
 
 
 def training_of(metadata: Mapping[str, Any]) -> str:
-    """Return the name of the training that a labelled pod belongs to. The owner wins, as users can edit the label.
+    """Return the name of the training that a pod belongs to, from its owner reference or else from its label.
 
-    An owner's name can be any string, such as `../../pods`, and must not reach a request path. An invalid name yields
-    NOBODY.
+    The owner reference takes precedence, because users can edit the label. An invalid name, such as `../../pods`, must
+    not reach a request path, so NOBODY is returned for it.
     """
     owners = (str(owner["name"]) for owner in metadata.get("ownerReferences", ()) if owner["kind"] == KIND)
     name = next(owners, str(metadata["labels"][TRAINING]))

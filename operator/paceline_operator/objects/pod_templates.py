@@ -218,7 +218,10 @@ def _default_limits(trainer: Raw, role: Role) -> Raw:
 
 
 def _with_resources(container: Raw, requests: Raw, limits: Raw) -> Raw:
-    """Return the container with these limits where it has none, and these requests where it has neither."""
+    """Return the container with default resource limits and requests filled in.
+
+    A limit is added if the container has none for that resource, and a request if it has neither a request nor a limit.
+    """
     own = container.get("resources", {})
     missing = {name: amount for name, amount in requests.items() if name not in own.get("limits", {})}
     filled = {"requests": {**missing, **own.get("requests", {})}, "limits": {**limits, **own.get("limits", {})}}

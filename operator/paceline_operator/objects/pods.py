@@ -210,7 +210,7 @@ class PodBuilder:
         }
 
     def restart_order(self, ordinal: int, incarnation: int, now: float) -> Object:
-        """Return the change to the metadata of a pod of the previous attempt that makes it a pod of this one."""
+        """Return the metadata patch that orders a pod of the previous attempt to restart in place for this attempt."""
         environment = self._launch.to_environment() | self._launch.of_replica(ordinal, incarnation)
         variables = {name: environment[name] for name in contract.VARIABLES if name in environment}
         order = Order(action=Action.START, attempt=self._attempt, time=now, variables=variables)
@@ -219,7 +219,7 @@ class PodBuilder:
 
 
 def stop_order(attempt: int, grace: float, now: float) -> Object:
-    """Return the change to a pod's metadata that stops its processes, which have `grace` seconds to exit."""
+    """Return the metadata patch that orders a pod to stop its processes, which have `grace` seconds to exit."""
     return {"annotations": {labels.ORDER: Order(action=Action.STOP, attempt=attempt, time=now, grace=grace).to_text()}}
 
 
@@ -409,7 +409,10 @@ def _ports(launch: ProcessSettings, spec: TrainingSpec) -> dict[str, int]:
 
 
 def _with_ports(own: Sequence[Object], added: Mapping[str, int]) -> list[Object]:
-    """Return a container's own ports and the added ones. If a name is taken, the port's number is appended to it."""
+    """Return the template's container ports (`own`) plus the `added` ones.
+
+    If an added port's name is already in use, the port gets a name that includes its number.
+    """
     taken = {port.get("name"): port.get("containerPort") for port in own}
     ports = list(own)
     for name, number in added.items():

@@ -29,7 +29,10 @@ def number(quantity: str | float) -> Fraction:
 
 
 def problems(value: Any, path: str, is_quantity: bool = False) -> Iterator[str]:
-    """Yield each wrong quantity in a pod's spec, with its field. The API server's error would name neither."""
+    """Yield an error message with the field's path for each invalid quantity in a pod spec.
+
+    The API server's error would name neither the field nor the value.
+    """
     if is_quantity:
         try:
             number(str(value).strip())  # As the API server does.

@@ -8,13 +8,13 @@ ROOT = 0  # The user ID.
 
 
 def names_user(pod: Raw, container: Raw) -> bool:
-    """Return True if `runAsUser` or `runAsNonRoot` is set for a container, on itself or on its pod."""
+    """Return True if `runAsUser` or `runAsNonRoot` is set in the security context of the container or of its pod."""
     context = {**pod.get("securityContext", {}), **container.get("securityContext", {})}
     return "runAsUser" in context or "runAsNonRoot" in context
 
 
 def added_to(pod: Raw, allows_root: bool = False) -> dict[str, Any]:
-    """Return a pod's spec with the defaults in its own security context, and in those of its containers."""
+    """Return the pod spec with the default settings added to the pod's and the containers' security contexts."""
     context = pod.get("securityContext", {})
     inherited = {"runAsNonRoot": False, **context} if allows_root else context
     kinds = [kind for kind in ("containers", "initContainers") if kind in pod]

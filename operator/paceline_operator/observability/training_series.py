@@ -71,7 +71,7 @@ class TrainingSeries(Collector):
         yield from families.values()
 
     def _times(self, exported: ExportedTraining, now: float) -> Iterator[Series]:
-        """Yield the goodput series, including the time so far in a pending, startup or restart stage.
+        """Yield the goodput series, including the time spent so far in a pending, startup or restart stage.
 
         That time may be reclassified later, because workers may start training before the operator notices. Prometheus
         would take a decreasing counter for a reset, so the counter holds its value instead.

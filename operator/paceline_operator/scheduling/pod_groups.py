@@ -28,7 +28,7 @@ class PodGroups:
         self._deleted: dict[Key, str] = {}  # The last group that was deleted, which saves repeating the call.
 
     async def create(self, subject: Subject, observed: Observed) -> list[Placement]:
-        """Create this attempt's PodGroup unless it exists, and return what its pods must carry."""
+        """Create this attempt's PodGroup unless it exists, and return the `Placement` that adds pods to the group."""
         gang = subject.spec.gang
         if gang is None:
             return []

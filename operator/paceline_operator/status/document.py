@@ -252,7 +252,7 @@ def _cause_note(cause: str | None) -> str:
 
 
 def _is_unmeasured(state: PersistedState, current: CurrentPhase, progress: TrainingProgress | None) -> bool:
-    """Return True if no rank of the command is measured. Its whole run would otherwise count as startup time."""
+    """Return True if none of the command's ranks is measured, in which case the whole run would count as startup."""
     has_ended_without = state.result is not None and progress is not None and progress.ranks == 0
     return not (state.joined or state.trained) and (current.reason == NOT_MEASURED or has_ended_without)
 

@@ -1,4 +1,4 @@
-"""Say what is known about a training whose pods all seem to run, but which reports no steps. Pure."""
+"""Describe a training whose pods all seem to be running, but which reports no steps. Pure."""
 
 from collections.abc import Mapping
 from typing import Any

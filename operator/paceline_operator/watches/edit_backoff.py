@@ -30,7 +30,10 @@ class _Accepted:
 
 
 class EditBackoff:
-    """A backoff for edits of a status or pod labels. The first is repaired at once, later ones in delayed batches."""
+    """A backoff for outside edits of a training's status or pod labels.
+
+    The first edit is repaired at once, and later ones in delayed batches.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

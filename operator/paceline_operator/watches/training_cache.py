@@ -33,7 +33,10 @@ class _Known:
 
 
 class TrainingCache:
-    """A cache that callers feed. Unless an entry is complete, objects missing from it may still exist."""
+    """A cache of trainings and their pods, which callers update.
+
+    Unless an entry is marked complete, an object that is missing from it may still exist.
+    """
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, wall_clock: Callable[[], float] = unix_time

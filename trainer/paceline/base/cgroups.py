@@ -23,13 +23,16 @@ RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")  # The last h
 
 
 class MemoryLimits:
-    """The machine's memory, and those of this process's cgroups that limit it."""
+    """A reader of the memory limits that apply to this process: the machine's memory and its cgroups' limits."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
 
     def room(self) -> int | None:
-        """Return the bytes until the nearest limit, if any is known. What the kernel can reclaim counts as free."""
+        """Return the free bytes under the tightest limit, or None if none is known.
+
+        Reclaimable memory counts as free.
+        """
         rooms = [sizes(self._root / "proc/meminfo").get("MemAvailable")]
         for folder, (limit_files, usage_file, prefix) in self._limited:
             stat = sizes(folder / "memory.stat")
@@ -82,7 +85,7 @@ def cpu_seconds(root: Path = ROOT) -> float | None:
 
 
 def cpu_periods(root: Path = ROOT) -> tuple[int, int] | None:
-    """Return the scheduling periods under the nearest CPU limit and the throttled ones, or None without a limit."""
+    """Return the total and the throttled number of scheduling periods, or None if there is no CPU limit."""
     for controller in ("cpu", ""):
         for folder in _folders(root, controller):
             counts = sizes(folder / "cpu.stat")

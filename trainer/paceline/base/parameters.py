@@ -15,7 +15,7 @@ def trained_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 def trains_exactly(optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor]) -> bool:
-    """Return True if the optimizer has these very parameters, in this order."""
+    """Return True if the optimizer has exactly these parameter objects, in this order."""
     trained = trained_parameters(optimizer)
     return len(trained) == len(parameters) and all(map(is_, trained, parameters))
 

@@ -120,12 +120,12 @@ def _submission(options: argparse.Namespace) -> Submission:
 
 
 def _command_line(options: argparse.Namespace) -> str:
-    """Return this command for messages, unless it has variables, whose values may be secrets."""
+    """Return the command line to quote in messages, unless it sets environment variables, which may hold secrets."""
     return f"{own_command()} {'submit ...' if options.env else shlex.join(sys.argv[1:])}"
 
 
 def _preview(submission: Submission, options: argparse.Namespace) -> int:
-    """Print the files or the manifest that would be submitted."""
+    """Print the files or the manifest that would be submitted, and return the exit code."""
     code = submission.code
     if options.follow:
         flag = "--dry-run" if options.dry_run else "--list-files"

@@ -109,7 +109,7 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
 def _with_cluster(
     parser: argparse.ArgumentParser, function: str, submit: argparse.ArgumentParser
 ) -> argparse.ArgumentParser:
-    """Give a command the options that choose a cluster, and make it call this function of `cluster_commands`."""
+    """Add --namespace and --context to a command's parser, and make it call `function` of `cluster_commands`."""
 
     def run(options: argparse.Namespace) -> int:
         from paceline.cli import cluster_commands  # Imported late, so that other commands start fast.
@@ -132,7 +132,7 @@ def _with_cluster(
 
 
 def _without_defaults(options: argparse.Namespace) -> list[str]:
-    """Return the options of `submit` whose defaults would contradict the command line."""
+    """Return the names of the `submit` options whose project defaults must not apply to this command line."""
     return [
         *(script_options.NOT_FOR_COMMANDS if options.words else () if scripts.is_script(options.file) else OF_SCRIPTS),
         *(("resume", "fresh") if options.resume or options.fresh or options.resume_from else ()),

@@ -319,7 +319,7 @@ def _manifest_text(options: argparse.Namespace) -> str:
 
 
 def _with_options(text: str, options: argparse.Namespace) -> str:
-    """Return a manifest with what --storage, --checkpoint-every and --stall-timeout ask for."""
+    """Return the manifest text with --storage, --checkpoint-every and --stall-timeout applied."""
     to = options.storage
     saves = to is not None or options.checkpoint_every is not None
     if not saves and options.stall_timeout is None:
@@ -337,7 +337,7 @@ def _with_options(text: str, options: argparse.Namespace) -> str:
 
 
 def _kubectl(options: argparse.Namespace) -> "Kubectl":
-    """Return the cluster in which a view looks for a training that is not a local run."""
+    """Return a `Kubectl` for the context and namespace that the options or the project's defaults select."""
     from paceline.client.kubectl import Kubectl
 
     defaults = project_defaults.read(options.submit_parser)

@@ -90,7 +90,10 @@ def follow(
 
 
 def _stored_loss(client: Client, training: TrainingInfo) -> str:
-    """Describe lost results, or return "". Of the images that do not confirm theirs, some store none."""
+    """Return a message about results that were not saved, or "".
+
+    If the pods did not confirm saving their results, check the storage, because some older images save none.
+    """
     if training.results_condition.get("reason") == Outcome.NOT_CONFIRMED:
         try:
             if stored := Stored.of(training):
@@ -110,13 +113,13 @@ def command(client: Client, verb: str, name: str) -> str:
 
 
 class _Obstacle:
-    """A watcher for a status that does not pass by itself."""
+    """A detector for a training that cannot start without the user's help, as with a missing image or quota."""
 
     def __init__(self) -> None:
         self._since: float | None = None
 
     def check(self, training: TrainingInfo) -> None:
-        """Raise _CannotStart if such a status has lasted long enough."""
+        """Raise _CannotStart if the training's status has shown a blocking problem for long enough."""
         reason = training.status.get("reason")
         message = training.message
         if reason in PULL_REASONS and not training.status.get("step"):
@@ -135,7 +138,7 @@ class _Obstacle:
 
 
 class _Display:
-    """The output: log lines, each change of the training's state, and its progress now and then.
+    """The output of `--follow`: log lines, each change of the training's state, and periodic progress.
 
     On a terminal, a progress bar is redrawn in its line.
     """

@@ -96,7 +96,10 @@ def _notes_file() -> str:
 
 
 def _probe_file() -> str:
-    """Return a path in a new folder. A rank on another machine cannot create it, and so prints its warning itself."""
+    """Return a path for the probe file in a new temporary folder.
+
+    A rank on another machine cannot create the file, and so prints its warning itself.
+    """
     with suppress(OSError):
         return os.path.join(tempfile.mkdtemp(prefix="paceline-"), "probe")
     return ""
@@ -122,7 +125,10 @@ def _check(words: Sequence[str], port: int | None) -> None:
 
 
 def _summary(analysis: "subprocess.Popen[bytes]", ending: str, folder: Path) -> list[str]:
-    """Return the last lines to print. There are none if another machine reports, or the analysis has said why."""
+    """Return the summary lines to print.
+
+    Return none if another machine prints the summary, or if the analysis has already explained why there is none.
+    """
     try:
         output, _ = analysis.communicate(f"{ending}\n".encode(), END_SECONDS)
         if analysis.returncode:

@@ -127,7 +127,10 @@ class _Request:
         return bytes(data)
 
     def end(self) -> None:
-        """Tell the worker to stop recording and discard the trace. If this fails, it does so by itself later."""
+        """Tell the worker to stop recording and discard the trace.
+
+        If the request fails, the worker does so after a timeout.
+        """
         with suppress(SpecError):
             self.process.fetch(query=f"id={self._id}")
 

@@ -50,7 +50,10 @@ def inherit(options: argparse.Namespace) -> list[str]:
 
 
 def _run_folder(resume: str) -> Path | None:
-    """Return the folder with the options, given a run, its folder of checkpoints or one of those."""
+    """Return the run folder that `resume` refers to, or None if there is none with saved options.
+
+    `resume` may be the run folder, its checkpoint folder or a single checkpoint.
+    """
     path = Path(os.path.abspath(resume))
     folders = [path, *(each.parent for each in (path, path.parent) if each.name == FOLDER)]
     runs = (folder for folder in folders if os.path.isfile(folder / MANIFEST) and os.path.isfile(folder / OPTIONS))

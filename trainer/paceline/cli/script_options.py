@@ -30,7 +30,7 @@ class CommandParser(argparse.ArgumentParser):
     """A subcommand's parser. The words after `--` are a script's arguments or, if no file comes before, a command."""
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
-        """Parse the command's own words. argparse cannot take more positionals after an option."""
+        """Parse the arguments before `--` with argparse, which cannot take more positionals after an option."""
         words = list(sys.argv[1:] if args is None else args)
         end = words.index("--") if "--" in words else len(words)
         own, rest = words[:end], words[end + 1 :]
@@ -69,7 +69,7 @@ def _is_manifest(word: str) -> bool:
 
 
 def add_file(parser: argparse.ArgumentParser, given: Callable[[str], Path], text: str) -> None:
-    """Add the argument that names a script or a manifest, and in whose place a command may follow `--`."""
+    """Add the FILE argument, which names a script or a manifest. It may be omitted if a command follows `--`."""
     parser.add_argument("file", nargs="?", type=given, metavar="FILE", help=text)
     parser.usage = "%(prog)s [OPTION ...] FILE [-- ARGUMENT ...]\n       %(prog)s [OPTION ...] -- COMMAND ..."
     parser.description = (

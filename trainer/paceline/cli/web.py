@@ -16,7 +16,10 @@ PAUSE_SECONDS = 2.0
 
 
 def web(source: TrainingSource) -> None:
-    """Print the URL. Unless a local run serves it, stay until the training ends or until Ctrl-C. Raises SpecError."""
+    """Print the URL of the training's live page. Raises SpecError.
+
+    Unless a local run already serves the page, keep running until the training ends or the user presses Ctrl-C.
+    """
     if isinstance(source, ObservedRun):
         _serve(source)
     elif isinstance(source, Run):

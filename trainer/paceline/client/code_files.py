@@ -60,7 +60,7 @@ class CodeFiles:
         return [name for name in links if Path(os.path.realpath(self.folder / name)) not in sent]
 
     def warnings(self) -> list[str]:
-        """Return what the user may not expect of this selection."""
+        """Return warnings about the selection of files that may surprise the user."""
         keys = [name for name in self.sizes if file_selection.MAYBE_KEYS.match_file(name)]
         notes = (
             (self.withheld, "these credentials are not sent; pass what the script needs with --secret"),

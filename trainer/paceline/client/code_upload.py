@@ -25,7 +25,8 @@ class PackedCode:
     sha256: str
 
     def in_secrets(self, prefix: str) -> tuple[Archive, dict[str, dict[str, bytes]]]:
-        """Return how pods find the archive in Secrets whose names start with `prefix`, and each Secret's data."""
+        """Return the `Archive` and the data of each Secret, for code sent in Secrets whose names start with `prefix`.
+        """
         data = self.file.read_bytes()
         secrets = {}
         for index, start in enumerate(range(0, len(data), PART_BYTES)):
@@ -35,7 +36,7 @@ class PackedCode:
         return Archive(self.sha256, KEY, volume), secrets
 
     def in_store(self, url: str) -> Archive:
-        """Return how pods find the archive once it is in this folder of a volume or an object store."""
+        """Return the `Archive` that tells pods where to find the code in this folder of a volume or an object store."""
         if not url.startswith(VOLUME_SCHEME):
             return Archive(self.sha256, f"{url}/{self._name}")
         place = VolumePath.parse(f"{url}/{self._name}")

@@ -1,4 +1,4 @@
-"""Create a submitted training: check all that can be checked, upload what it needs, and only then replace another."""
+"""Create a submitted training: validate it, upload its code, and only then replace any training of the same name."""
 
 import base64
 import json
@@ -54,7 +54,10 @@ class Creation:
         self._earlier_owners: dict[str, Owner | None] = {}  # By the URL of each folder that this training claims.
 
     def run(self, code_store: str | None, replace: bool, fresh: bool, delete: Callable[[str], object]) -> None:
-        """Create the training. `delete` removes the one that it replaces, and waits for that. Raises SpecError."""
+        """Create the training. Raises SpecError.
+
+        `delete` is called to delete a training that is being replaced, and must wait until that training is gone.
+        """
         with self._stack:
             upload = self._add_code_and_secrets(code_store)
             shared_dirs.mount(self._document)
@@ -156,7 +159,10 @@ class Creation:
         return existing
 
     def _check_references(self, code_store: str | None) -> None:
-        """Check that the objects that options name exist, and place the pods that share a claim. Raises SpecError."""
+        """Check that the Kubernetes objects named in the options exist. Raises SpecError.
+
+        Also add the affinity for pods that share a volume claim.
+        """
         references = list(self._submission.references)
         if code_store and code_store.startswith(pod_settings.VOLUME_SCHEME):
             references.append((CLAIMS, pod_settings.VolumePath.parse(code_store).claim))
@@ -172,7 +178,7 @@ class Creation:
             self._warn(warning)
 
     def _settle_checkpoints(self, existing: TrainingInfo | None, fresh: bool) -> None:
-        """Raise SpecError if the training would find earlier checkpoints, and nobody has said what to do with them."""
+        """Raise SpecError if earlier checkpoints exist and the user has chosen neither --resume nor --fresh."""
         policy = self._document["spec"].get("checkpoint") or {}
         is_settled = fresh or not policy.get("to") or policy.get("resume") == Resume.AUTO
         choice = "pass --resume to continue from there, or --fresh to delete its checkpoints and start over"
@@ -283,7 +289,8 @@ class Creation:
             self._api.delete("secrets", name)
 
     def _adopt(self, created: TrainingInfo) -> None:
-        """Make the Secrets go with the training, and its results findable after it."""
+        """Make the training own its Secrets, and record where its results go, so that they can be found after deletion.
+        """
         owner = {"apiVersion": API_VERSION, "kind": KIND, "name": self._name, "uid": created.uid}
         for name in self._secrets:
             self._api.patch("secrets", name, {"metadata": {"ownerReferences": [owner]}})

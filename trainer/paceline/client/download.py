@@ -24,10 +24,11 @@ OnProgress = Callable[[int, int], object]  # Called with the bytes received, and
 
 
 class Download:
-    """One download. Call `fetch` for some pods at a time, and then `finish`. Both raise SpecError.
+    """One download of a training's results. Call `fetch` for some pods at a time, and then `finish`.
 
-    Of the files with one name, those of the latest attempt count. If they differ, the first worker's gets the name, and
-    the others go to POD/NAME. Weights come only from the latest attempt.
+    Both methods raise SpecError. If several pods wrote a file with the same name, only the latest attempt's copies are
+    used. If those copies differ, the first worker's keeps the name and the others go to POD/NAME. Weights come only
+    from the latest attempt.
     """
 
     def __init__(self, target: Path, overwrite: bool = False, on_progress: OnProgress = lambda *_: None) -> None:
@@ -42,7 +43,10 @@ class Download:
         self._needed = 0
 
     def fetch(self, store: Storage, indexes: Mapping[str, Index], uid: str = "") -> None:
-        """Download these pods' files, unless they are here already: from a pod, or with a UID from the storage."""
+        """Download the files that `indexes` lists into the staging folder, skipping those that are already present.
+
+        `store` is a pod, or the training's storage if `uid` is given.
+        """
         try:
             plan = _plan(self.indexes | dict(indexes))
             self._check(plan)
@@ -65,7 +69,10 @@ class Download:
         self.indexes |= indexes
 
     def finish(self) -> list[Path]:
-        """Give the files their names, and return their paths. A damaged file raises only after that."""
+        """Move the staged files to their final names, and return their paths.
+
+        If a file is damaged, SpecError is raised after the other files are in place.
+        """
         if not self.indexes:
             return []
         try:
@@ -123,7 +130,11 @@ class Download:
             raise SpecError([f"{self.target}: already has a different {names}; choose another -o, or pass --overwrite"])
 
     def _receive(self, store: Storage, folder: str, files: dict[str, ResultFile]) -> None:
-        """Stage these files and remove them from the dict. A missing one ends the request, and leaves the rest."""
+        """Download `files` into the staging folder, and remove each from the dict.
+
+        A file that is missing or has changed is recorded as damaged and ends the request, so the remaining files stay
+        in the dict.
+        """
         with tempfile.TemporaryFile() as request:
             request.write(json_text.dumps({path: file.size for path, file in files.items() if file.size}).encode())
             request.seek(0)
@@ -207,7 +218,7 @@ class _Pieces:
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    """Give a file a second name, without using more disk space where the file system allows that."""
+    """Hard-link `source` to `target`, or copy it if the file system does not support that."""
     target.unlink(missing_ok=True)
     try:
         os.link(source, target)
@@ -231,7 +242,7 @@ def _weights(indexes: Mapping[str, Index]) -> list[ResultFile]:
 
 
 def _plan(indexes: Mapping[str, Index], merged: list[ResultFile] | None = None) -> dict[str, ResultFile]:
-    """Return the file for each name in the target."""
+    """Return the file to download for each relative path in the target folder."""
     listed = [(pod, file) for pod in sorted(indexes, key=pod_order) for file in indexes[pod].written]
     attempts: dict[str, int] = {}
     for _, file in listed:

@@ -1,4 +1,4 @@
-"""Settle what a submitted training takes over from the earlier ones with its name."""
+"""Decide what a submitted training inherits from earlier trainings with the same name."""
 
 import json
 import shlex
@@ -18,7 +18,7 @@ from paceline_core.manifest.checkpoint_policy import Resume
 class EarlierTraining:
     """The stored training that a submission resumes, or else the newest in its `folder`. Raises SpecError.
 
-    Creating this only checks. Call `hand_over` once no training with the name exists.
+    The constructor only checks, and changes nothing. Call `hand_over` once no training with the name exists.
     """
 
     def __init__(self, submission: Submission, folder: Storage, fresh: bool) -> None:

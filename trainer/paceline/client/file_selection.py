@@ -74,7 +74,7 @@ def _walk(folder: Path, outer: Rules, is_left_out: Callable[[Path], bool]) -> It
 
 
 def _is_ignored(path: Path, is_folder: bool, rules: Rules) -> bool:
-    """Return the verdict of the innermost .gitignore that has one, as git does."""
+    """Return True if the path is ignored. As in git, the innermost .gitignore with a matching rule decides."""
     for base, spec in reversed(rules):
         verdict = spec.check_file(path.relative_to(base).as_posix() + "/" * is_folder).include
         if verdict is not None:

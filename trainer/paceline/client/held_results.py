@@ -38,7 +38,7 @@ class HeldResults:
         self._failures = Counter[WaitingPod]()
 
     def add_line(self, replica: str, line: str) -> bool:
-        """Return True for the line with which a pod starts waiting."""
+        """Record that a pod is waiting for the download if this log line says so, and return True in that case."""
         if line.endswith(WAITING):
             self._seen_waiting.add(replica)
         return line.endswith(WAITING)
@@ -59,7 +59,7 @@ class HeldResults:
             self._fetch_waiting()
 
     def finish(self) -> Downloaded:
-        """Name the files that have arrived. Raises SpecError."""
+        """Move the downloaded files to their final names. Raises SpecError."""
         state = "as the failed training left them" if self._training.phase == "Failed" else ""
         return Downloaded(self._download.target, self._target.finish(self._download), state)
 
@@ -104,7 +104,10 @@ class HeldResults:
                 del self._fetched[replica], self._download.indexes[replica]
 
     def _release(self) -> None:
-        """Let the fetched pods exit. A part of the weights is useless alone, so its pod stays for the others."""
+        """Let the pods whose results were fetched exit.
+
+        A pod with a part of the weights keeps waiting until the other parts have arrived.
+        """
         awaits_parts = self._download.missing_parts() and not self._training.has_ended
         for replica, pod in list(self._waiting.items()):
             if self._fetched.get(replica) == pod and not (awaits_parts and self._download.has_part(replica)):

@@ -66,7 +66,8 @@ def is_owned(pod: Object, uid: str) -> bool:
 
 
 def started(pod: Object) -> list[tuple[str, bool]]:
-    """Return Paceline's containers that have a log, in their order, each with whether it still runs."""
+    """Return (name, is running) for each of Paceline's containers in the pod that has started, init containers first.
+    """
     status = pod.get("status") or {}
     containers = (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ()))
     states = [(container["name"], container.get("state", {})) for container in containers]

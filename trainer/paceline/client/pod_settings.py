@@ -69,7 +69,7 @@ def servers_of(document: Object) -> Object | None:
 
 
 def own_servers(document: Object) -> tuple[Object, Object]:
-    """Return the servers' pod spec and its main container, after giving them a template if they have none."""
+    """Return the servers' pod spec and main container. If the manifest has no template for them, add the default."""
     pod = servers_of(document)
     if pod is None:
         spec = document["spec"]

@@ -30,7 +30,7 @@ TRIES = 3  # A running training may replace a file between the reading of its in
 
 @dataclass(frozen=True)
 class Target:
-    """The destination of a download. The default folder is in ./runs."""
+    """The destination of a download: a local folder, which by default is in ./runs."""
 
     folder: Path | None = None
     overwrite: bool = False
@@ -62,7 +62,7 @@ class Downloaded:
 
 @dataclass(frozen=True)
 class Stored:
-    """The place of stored results: a training's folder in its storage, and its UID, or "" for the newest."""
+    """The location of stored results: a training's folder in its storage, and its UID, or "" for the newest."""
 
     location: Location
     uid: str = ""
@@ -83,9 +83,10 @@ class Stored:
         return None
 
     def download(self, api: Api | None, target: Target, phase: str = "", pods: Sequence[WaitingPod] = ()) -> Downloaded:
-        """Download what is stored, and what these pods could not store. `phase` is the training's, if it is known.
+        """Download the stored results, and any results that `pods` still hold because they could not store them.
 
-        Raises SpecError, after writing the others if some results are damaged, or missing despite a success.
+        `phase` is the training's phase, if it is known. If some results are damaged, or are missing although the
+        training succeeded, SpecError is raised after the others have been written.
         """
         held = {pod: index for pod in pods if (index := pod.index()) is not None}
         of_pods = {pod.replica: index for pod, index in held.items()}
@@ -143,7 +144,7 @@ def stored_trainings(store: Storage, wanted: str = "") -> list[StoredTraining]:
 
 
 def _state(latest: Mapping[str, Index], phase: str, is_complete: bool) -> str:
-    """Describe the results of an attempt, or return "" if they are those of a success, and nothing is lost."""
+    """Return a note on why an attempt's results are incomplete or not final, or "" if they are complete and final."""
     state = State.worst(index.state for index in latest.values())
     notes = []
     if not is_complete or phase == "Failed":
@@ -164,7 +165,7 @@ def _time(indexes: Mapping[str, Index]) -> datetime:
 
 
 def record(api: Api, training: TrainingInfo) -> None:
-    """Note where a new training stores its results, in place of the note on an earlier one. Raises SpecError."""
+    """Record in a ConfigMap where a new training stores its results, replacing any earlier entry. Raises SpecError."""
     name = RECORD.format(training.name)
     with suppress(KubectlError):
         api.delete("configmaps", name)

@@ -45,7 +45,10 @@ def place_together(document: Object, claims: Sequence[Object]) -> list[str]:
 
 
 def beside_users(like: Object, claim: Object, pods: Sequence[Object]) -> Object:
-    """Return a pod spec for the node on which one of `pods` mounts a restricted claim, if any. Raises SpecError."""
+    """Return the pod spec `like`, pinned to the node where one of `pods` already mounts the claim, if one does.
+
+    Raises SpecError if the claim is in use and allows only one pod.
+    """
     name = claim["metadata"]["name"]
     users = [
         pod

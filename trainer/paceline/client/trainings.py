@@ -223,7 +223,7 @@ class Client:
         return stored
 
     def _states(self, first: TrainingInfo) -> Generator[TrainingInfo, None, None]:
-        """Yield a training's current state on each request. Raises SpecError once another training has its name."""
+        """Yield the training's current state on each iteration. Raises SpecError if another training takes its name."""
         name = first.name
         yield first
 

@@ -32,7 +32,10 @@ class WaitingPod:
     store: Storage
 
     def is_waiting(self) -> bool:
-        """Return True if the pod's log ends with its offer. This is much faster than asking for the index."""
+        """Return True if the pod's last log lines say that it is waiting for a download.
+
+        This is much faster than asking for the index.
+        """
         assert self.store.pod is not None, "the results are in a pod"
         api, name, container = self.store.pod
         return WAITING in api.log(name, container, LAST_LINES)
@@ -43,7 +46,7 @@ class WaitingPod:
         return result_files.decode(data, Index, self.store.url) if data else None
 
     def extend(self) -> None:
-        """Make the pod wait longer."""
+        """Extend the time for which the pod waits for the download."""
         with suppress(SpecError):
             self.store.run("extend", "", self.replica)
 

@@ -17,7 +17,7 @@ def describe(workers: Sequence[Process]) -> str:
         return ""
     step, line, what, ranks = found
     when = f"after step {step:,}" if step else "before the first step"
-    return f"they parted when {worker_names(ranks)} {what} (at {line}, {when})"
+    return f"the ranks diverged when {worker_names(ranks)} {what} (at {line}, {when})"
 
 
 def _differences(workers: Sequence[Process]) -> Iterator[tuple[int, str, str, list[int]]]:

@@ -44,7 +44,7 @@ def is_waiting(observed: Observed) -> bool:
 
 
 def hold(observed: Observed, request: Request, workload: Workload | None) -> Trouble | None:
-    """Return why the training may not run, or None if it may."""
+    """Return the reason why Kueue does not allow the training to run, or None if it may run."""
     waiting = is_waiting(observed)
     if workload is None and waiting and request.queue is None:
         return None
@@ -74,7 +74,7 @@ def hold(observed: Observed, request: Request, workload: Workload | None) -> Tro
 
 
 def next_step(observed: Observed, request: Request, workload: Workload | None) -> Step | Workload | None:
-    """Return the step to take, or the Workload with the status to store, or None."""
+    """Return the next action on the Workload: a `Step`, a Workload whose status must be written, or None."""
     state = observed.state
     has_stopped = is_waiting(observed) and not observed.pods
     is_wanted = request.queue is not None and not observed.spec.run_policy.suspend

@@ -66,7 +66,7 @@ def is_partial_backward(root: Any) -> bool:
 
 
 def multiplies_in_float32(outputs: Sequence[Any]) -> bool:
-    """Return True if the graph of these tensors shows products of matrices, and nothing in half precision."""
+    """Return True if the autograd graph of these tensors has matrix multiplications and nothing in half precision."""
     nodes = list(_nodes([getattr(output, "grad_fn", None) for output in outputs]))
     types = {each.dtype for node in nodes for each in getattr(node, "_input_metadata", ())}
     names = {node.name() for node in nodes}

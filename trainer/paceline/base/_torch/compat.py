@@ -103,7 +103,7 @@ def first_missing(owner: object, paths: Iterable[str]) -> str | None:
 
 
 def unsupported(name: str, feature: str, library: str = "torch", version: str = torch.__version__) -> str:
-    """Return the message that a library lacks something, with the cure for a version that is too old or too new."""
+    """Return the error message for an API that a library lacks, with advice if its version is too old or too new."""
     oldest, newest = versions.KNOWN_GOOD[library]
     good = f"{oldest} or newer" if versions.is_too_old(version, library) else newest
     upgrade = "" if versions.release(version) < versions.release(newest) else "upgrade Paceline, or "

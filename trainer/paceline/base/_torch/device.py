@@ -69,7 +69,10 @@ def beside_captures() -> Iterator[None]:
 
 
 def _capture_mode_exchange() -> Any:
-    """Return the NVIDIA driver's function, or None. That of the CUDA runtime could create a context on GPU 0."""
+    """Return the NVIDIA driver's function that switches a thread's stream capture mode, or None.
+
+    The CUDA runtime's equivalent is not used, because it could create a context on GPU 0.
+    """
     return _driver_function("cuThreadExchangeStreamCaptureMode") if torch.cuda.is_initialized() else None
 
 
@@ -121,7 +124,7 @@ def flat_host_buffers(tensors: Mapping[int, torch.Tensor]) -> dict[int, torch.Te
 
 
 def upload(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Return a CPU tensor on a device, without waiting for the work that is queued there."""
+    """Copy a CPU tensor to a device, without waiting for the work that is queued there."""
     if not has_streams(device):
         return tensor.to(device)
     return host_buffer(tensor.shape, tensor.dtype, device).copy_(tensor).to(device, non_blocking=True)
@@ -156,7 +159,7 @@ def memory_use(device: torch.device) -> Mapping[str, int]:
 
 
 def memory_peak_and_room(device: torch.device) -> tuple[int, int]:
-    """Return the most bytes that were allocated on an accelerator, and how many more would fit; zeros if unknown."""
+    """Return the peak allocated bytes on an accelerator, and how many more bytes would fit. Both are 0 if unknown."""
     if not (use := memory_use(device)) or not hasattr(module(device), "mem_get_info"):
         return 0, 0
     free, _ = module(device).mem_get_info(device)
@@ -172,7 +175,7 @@ def allocator_retries(device: torch.device) -> int:
 
 @fail_safe("unused devices")
 def used_and_visible(device: torch.device) -> tuple[int, int]:
-    """Return on how many accelerators of this type torch holds memory, and how many it sees; zeros on a CPU."""
+    """Return the number of accelerators on which torch holds memory, and the number visible. Both are 0 on a CPU."""
     if not has_streams(device):
         return 0, 0
     visible = module(device).device_count()

@@ -55,7 +55,7 @@ def qualified_name(code: CodeType, scope: dict[str, Any]) -> str:
 
 
 def _path_to(code: CodeType, outer: CodeType) -> str | None:
-    """Return what the qualified name of `code` adds to that of `outer`, or None if it is not nested there."""
+    """Return the part of the qualified name of `code` below `outer`, or None if `code` is not nested in `outer`."""
     if code is outer:
         return ""
     for inner in outer.co_consts:

@@ -92,7 +92,7 @@ def unwrapped(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def plain(tensor: torch.Tensor) -> torch.Tensor:
-    """Return `unwrapped(tensor)`. Raises TypeError if that has no memory to read."""
+    """Return `unwrapped(tensor)`. Raises TypeError if the result has no memory that can be read."""
     tensor = unwrapped(tensor)
     if is_wrapper(tensor):
         raise TypeError(f"a wrapper tensor ({type(tensor).__name__}) cannot be saved or sent; use ordinary tensors")

@@ -22,7 +22,7 @@ SHORTEST_SECRET = 6  # Characters. A shorter value, such as a session's number, 
 
 
 def check_writable(path: Path) -> None:
-    """Raise SpecError if the report could not be written, so that the checks are not made in vain."""
+    """Raise SpecError if the report cannot be written. Call this before the checks, which take a long time."""
     target = path if os.path.exists(path) else path.parent
     if os.path.isdir(path) or not os.path.isdir(path.parent) or not os.access(target, os.W_OK):
         raise SpecError([f"--report {path}: cannot be written; name a file in a writable folder"])
@@ -51,7 +51,8 @@ def _versions() -> Iterator[str]:
 
 
 def _without_secrets(text: str, environment: Mapping[str, str]) -> str:
-    """Hide the values of the variables that look secret, and each word or assignment that does."""
+    """Return the text with likely secrets hidden: values of secret-looking variables, and similar words or assignments.
+    """
     values = [value for name, value in environment.items() if secret(name, value) and len(value) >= SHORTEST_SECRET]
     for value in sorted(values, key=len, reverse=True):
         text = text.replace(value, HIDDEN)

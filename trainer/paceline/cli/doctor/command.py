@@ -1,4 +1,4 @@
-"""Make the doctor's checks in order, show their progress, and print the table."""
+"""Run the checks of `paceline doctor` in order, show their progress, and print the table of findings."""
 
 import os
 import time
@@ -44,7 +44,7 @@ class Examination:
         self.show(f"  {finding.check}: {finding.result}")
 
     def check_this_machine(self, workers: int, checks_machine: bool) -> None:
-        """Make each training, with processes on this machine."""
+        """Run each of the doctor's test trainings with `workers` processes on this machine, and record the findings."""
         has_ring_failed = False
         for number, training in enumerate(local_runs.TRAININGS, start=1):
             self.show(f"{number} of {len(local_runs.TRAININGS)}: {training.name}, training on {workers} workers")
@@ -59,7 +59,7 @@ class Examination:
                 self.show(f"  its logs are in {folder / 'logs'}")
 
     def check_cluster(self, launch: ProcessSettings) -> None:
-        """Make the checks with the other workers of this training, and then those within worker 0's pod."""
+        """Run the checks that involve all workers of this training, and then the local checks in worker 0's pod."""
         from paceline.doctor.worker import examine  # Imported late, because it needs torch.
 
         self.show(f"checking the {launch.world_size} workers of {launch.training}")
@@ -85,7 +85,8 @@ def pod_gpus(launch: ProcessSettings, environment: Mapping[str, str]) -> dict[st
 
 
 def _forget_worker_variables() -> None:
-    """Remove what the launcher gave this worker, which the processes of a local run must not inherit."""
+    """Remove the environment variables that the launcher set for this worker, so that local runs do not inherit them.
+    """
     paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     for name in (*command_variables.NAMES, "MASTER_ADDR", "MASTER_PORT", "PYTHONPATH"):
         os.environ.pop(name, None)
@@ -94,7 +95,7 @@ def _forget_worker_variables() -> None:
 
 
 def doctor(workers: int | None, report: Path | None = None) -> int:
-    """Make all checks, write a `report` for a bug report if asked to, and return the exit code.
+    """Run all checks and return the exit code. If `report` is given, also write a bug report to that file.
 
     Raises SpecError, or KeyboardInterrupt after printing the table and writing the report.
     """

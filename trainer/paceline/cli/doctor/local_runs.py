@@ -29,14 +29,14 @@ CHECKPOINT_STEPS = 15
 
 @dataclass(frozen=True)
 class Training:
-    """One of the doctor's runs. `trial` names a training with torch's own process group."""
+    """One test training of `paceline doctor`. `trial` is set if the training uses torch's own process group."""
 
     mode: Mode
     trial: str | None = None
 
     @property
     def name(self) -> str:
-        """Return the name of its check."""
+        """Return the name under which this training appears in the table of findings."""
         return self.trial or self.mode.name
 
 
@@ -51,7 +51,7 @@ TRAININGS = (
 
 
 class Collector(Display):
-    """A run's display that passes on the findings in its output, and keeps how it ended."""
+    """A display that collects the findings in a run's output, and records the run's error and straggler."""
 
     def __init__(self, found: Callable[[Finding], None]) -> None:
         self._found = found
@@ -59,13 +59,13 @@ class Collector(Display):
         self.error = ""
 
     def line(self, name: str, line: str) -> None:
-        """Pass on a finding."""
+        """Call the `found` callback if this line of output contains a finding."""
         del name
         if (finding := Finding.from_line(line)) is not None:
             self._found(finding)
 
     def failure(self, failure: Failure) -> None:
-        """Keep the root cause."""
+        """Record the failure that ended the run."""
         self.error = f"{failure.replica}: {failure.message}"
 
     def result(self, result: RunResult) -> None:
@@ -74,7 +74,10 @@ class Collector(Display):
 
 
 def check(training: Training, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
-    """Make one run. Return the folder of a run that failed; others are removed. Raises KeyboardInterrupt."""
+    """Run one test training, and pass its findings to `found`. Raises KeyboardInterrupt.
+
+    Return the run folder if the run failed. Otherwise remove the folder and return None.
+    """
     is_slowed = training.mode.knobs.local is None and training.trial is None
     arguments = [*(["--machine"] if checks_machine else []), *([f"--slowed={SLOWED}"] if is_slowed else [])]
     text = yaml.safe_dump(_manifest(training, workers, arguments))

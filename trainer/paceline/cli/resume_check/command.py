@@ -1,4 +1,4 @@
-"""Make the runs of `paceline check-resume` in order, and print a verdict on each."""
+"""Run the trainings of `paceline check-resume` in order, and print whether each resumed exactly."""
 
 import shutil
 import tempfile
@@ -43,7 +43,7 @@ SEED = (
 
 @dataclass(frozen=True)
 class Disturbance:
-    """The way in which one run loses a worker."""
+    """One fault to test: the worker to kill (`victim`), and whether the whole training then restarts."""
 
     name: str
     victim: int
@@ -69,7 +69,10 @@ class ResumeCheck:
         self._last_line: str | None = None  # It stands in for the state that only a framework's hooks know.
 
     def is_exact(self) -> bool:
-        """Make the runs, and return True if all are exact. Raises SpecError or KeyboardInterrupt."""
+        """Run the script with and without faults, and return True if all runs give the same results.
+
+        Raises SpecError or KeyboardInterrupt.
+        """
         self._show("the script runs several times and writes its own output files each time; checkpoints are temporary")
         if self._trials.changes:
             self._show(f"running {' and '.join(self._trials.changes)}, so that an exact resume is possible")
@@ -176,7 +179,10 @@ class ResumeCheck:
 
 
 def checkpoint_step(reference: Trial) -> int:
-    """Return the step after which to save and then kill: past the middle, and past the first epoch if in reach."""
+    """Return the step at which to save a checkpoint before the kill.
+
+    It is past the middle of the run, and in the second epoch if enough steps remain after that.
+    """
     later = (step for step, workers in reference.records.items() if any(record.epoch for record in workers.values()))
     in_second_epoch = min(later, default=0)
     middle = reference.steps // 2 + 1

@@ -1,4 +1,4 @@
-"""Find the first difference between two runs of a script, and its likely cure. The code is pure."""
+"""Find the first difference between two runs of a script, and suggest a fix. Pure."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ KINDS: dict[Kind, str] = {"state": "registered state", "report": "reported value
 
 
 class DifferingPart(Enum):
-    """The part of a run that differs first. The value is the likely cure, if a kill caused the difference."""
+    """The part of a run that differs first. Each value is the likely fix, if a kill caused the difference."""
 
     LEARNING_RATE = (
         "register the scheduler with paceline.state(scheduler=scheduler). If the script computes the rate itself, "
@@ -59,7 +59,10 @@ class Difference:
 
 
 class Baseline:
-    """The results besides the weights on which two undisturbed runs agree. Others, such as times, are not compared."""
+    """The results, other than weights, on which two uninterrupted runs agree.
+
+    Results that vary anyway, such as times, are not compared.
+    """
 
     def __init__(self, first: Sequence[KeptValue], second: Sequence[KeptValue]) -> None:
         self._values = _newest(first)
@@ -78,7 +81,7 @@ class Baseline:
         return _described((kind, name.partition("[")[0] if kind == "state" else name) for kind, name in self._stable)
 
     def not_compared(self) -> list[str]:
-        """Describe the results that differ without a kill."""
+        """Describe the results that are not compared, because they differ even between two uninterrupted runs."""
         return _described(self._unstable)
 
     def difference(self, values: Sequence[KeptValue], is_whole_run: bool = True) -> Difference | None:

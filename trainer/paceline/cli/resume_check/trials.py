@@ -56,7 +56,7 @@ class Trial:
 
 
 class QuietDisplay(Display):
-    """A run's display that hides the script's output, shows its progress now and then, and keeps its result."""
+    """A display that hides the script's output, shows progress periodically, and records the run's result."""
 
     def __init__(self, show: Callable[[str], None]) -> None:
         self._show = show
@@ -82,15 +82,15 @@ class QuietDisplay(Display):
         self._show_if_due("starting")
 
     def progress(self, status: Mapping[str, Any]) -> None:
-        """Show the step."""
+        """Show the run's current step."""
         self._show_if_due(f"step {status['version']}" if status["version"] else "starting")
 
     def failure(self, failure: Failure) -> None:
-        """Keep the root cause."""
+        """Record the failure that ended the run."""
         self.error = failure.message
 
     def result(self, result: Result) -> None:
-        """Keep the result."""
+        """Record the run's result."""
         self.ending = result
 
     def _show_if_due(self, text: str) -> None:
@@ -100,7 +100,10 @@ class QuietDisplay(Display):
 
 
 class Trials:
-    """The runs of one manifest. `changes` says how they depart from it. The constructor raises SpecError."""
+    """A runner for the test runs of one manifest.
+
+    `changes` lists the settings that were changed for these runs. The constructor raises SpecError.
+    """
 
     def __init__(self, file: Path, written: str, timeouts: Timeouts, show: Callable[[str], None]) -> None:
         self._file = file
@@ -121,7 +124,10 @@ class Trials:
             spec["topology"] = modes.WITHOUT_SERVERS
 
     def run(self, plan: CheckPlan, checkpoint_step: int, resume: CheckpointLocation | None = None) -> Trial:
-        """Make one run in the plan's folder, which also gets its checkpoints. Raises SpecError, KeyboardInterrupt."""
+        """Run the training once, with its files and checkpoints in the plan's folder.
+
+        Raises SpecError or KeyboardInterrupt.
+        """
         document = self._document | {"spec": self._document["spec"] | {"checkpoint": {"everySteps": checkpoint_step}}}
         plan.folder.mkdir()
         request = Request(

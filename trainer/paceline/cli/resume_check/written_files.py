@@ -24,7 +24,10 @@ READ_BYTES = 1 << 20
 
 
 class WrittenFiles:
-    """The files of one run, which starts after this is created. `scratch` holds the check's own files."""
+    """A tracker of the files that one run writes.
+
+    Create it before the run starts. `scratch` is the folder with the check's own files.
+    """
 
     def __init__(self, working_folder: Path, run_folder: Path, scratch: Path) -> None:
         self._working = working_folder.resolve()

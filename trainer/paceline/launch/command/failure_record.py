@@ -17,7 +17,10 @@ Fields = dict[str, str | int | list[int]]
 
 
 def of_hang(found: Explanation, ranks: Set[int]) -> Fields:
-    """Return the fields of the failure file after the stall timeout. If no rank is known to hang, all pods do."""
+    """Return the fields of the failure file for a pod that was stopped by the stall timeout.
+
+    The pod is marked as a victim only if the hanging ranks are known and none of them is among its `ranks`.
+    """
     return {
         "kind": symptoms.HUNG,
         "victim": bool(found.workers) and ranks.isdisjoint(found.workers),
@@ -35,10 +38,10 @@ def describe(
     of_job: Explanation | None,
     output: str = "",
 ) -> Fields | None:
-    """Return the fields of the failure file, or None if the end of the pod's log says more than the ranks do.
+    """Return the fields of the failure file, or None if the end of the pod's log explains the failure better.
 
-    `logged` has the pod's ranks, each with the end in its log. `of_job` is the coordinator's explanation. `output`
-    is the end of the command's, where a shell reports a permission that it lacks.
+    `logged` maps each of the pod's ranks to how it ended, according to its log. `of_job` is the coordinator's
+    explanation. `output` is the end of the command's output, where a shell reports permission errors.
     """
     ranks = {rank: Process(rank, end=own) for rank, own in logged.items()}
     observers = dict.fromkeys(logged, POD)

@@ -37,14 +37,14 @@ class FrozenRanks:
         self._ranks: dict[int, _Rank] = {}
 
     def add(self, rank: int, record: Record, now: float) -> None:
-        """Note a rank's own record."""
+        """Note that a rank has written a record, which shows that it is not frozen."""
         if record.is_last:
             self._ranks.pop(rank, None)
         elif record.process is not None:
             self._ranks[rank] = _Rank(now, record.process)
 
     def reports(self, now: float) -> dict[int, IdleReport]:
-        """Return a report for each frozen rank. That of a stopped process has no stacks."""
+        """Return a report for each frozen rank. The report of a stopped process has no stacks."""
         silent = {rank: each for rank, each in self._ranks.items() if now >= each.heard + self._seconds}
         alive = {process.pid for process in tree.descendants()} if silent else set()
         frozen = {rank: each for rank, each in silent.items() if each.process.pid in alive}

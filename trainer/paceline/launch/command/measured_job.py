@@ -109,7 +109,7 @@ class MeasuredJob:
         self.commands[str(pod)] = end
 
     def poll(self) -> None:
-        """Note missing ranks and stalls, and log what is new."""
+        """Check for missing ranks and stalls, save the timeline, and log new warnings."""
         now = time.monotonic()
         job = self.statistics
         if self._pods and (len(self._pods) == len(job.measured.workers) or now > self._began + GRACE_SECONDS):
@@ -127,7 +127,10 @@ class MeasuredJob:
             self._warn_once(text)
 
     def end(self) -> None:
-        """Close the measurements. If the command's last program has only evaluated, the training before it counts."""
+        """Finish the measurements.
+
+        If the command's last program made no updates, as in an evaluation, report the training that ran before it.
+        """
         self.statistics.measured.close()
         if self.has_succeeded and self._trained is not None and not self.statistics.measured.version:
             self.statistics, self._pods, self.earlier_losses = self._trained
@@ -169,7 +172,7 @@ class MeasuredJob:
         return status
 
     def _find_stall(self, now: float, starting: Sequence[StartRecord]) -> None:
-        """Update the stall, and order the pods to end their commands if it has lasted for the stall timeout."""
+        """Check for a stall, and order the pods to end their commands if it has lasted for the stall timeout."""
         job = self.statistics
         timeout = self._launch.stall_timeout
         waiting_to_start = self._waiting_to_start(starting) if timeout else {}
@@ -197,7 +200,8 @@ class MeasuredJob:
         return {rank: replace(each.idle, seconds=each.idle.still_seconds) for rank, each in records.items()}
 
     def _sees_all(self, starting: Collection[int]) -> bool:
-        """Return True if no rank could be working unseen."""
+        """Return True if every rank is measured and every running pod is connected, so that no progress can be missed.
+        """
         running = (pod for pod in range(self._launch.world_size) if str(pod) not in self.commands)
         has_all_ranks = bool(starting) or len(self._pods) == len(self.statistics.measured.workers)
         return has_all_ranks and self._warning() is None and all(self.connections[pod] for pod in running)

@@ -15,7 +15,7 @@ MAX_STARTING = 64  # Processes of one pod.
 
 
 class Group(Message, frozen=True):
-    """One start of a pod's ranks. Each pod numbers these by itself, and its launcher may restart them."""
+    """One start of a pod's ranks. A launcher may restart the ranks, and each pod numbers these starts independently."""
 
     number: Count
     world_size: Count
@@ -42,7 +42,7 @@ class RanksMessage(Message, frozen=True):
 
 
 class RecordFile(Message, frozen=True):
-    """The coordinator's reply to `wants_file`. The text is empty if it has no such file."""
+    """The coordinator's reply to `wants_file`: the text of a file of the training's record, or "" if it has none."""
 
     text: str = ""
 

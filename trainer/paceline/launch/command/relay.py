@@ -98,7 +98,10 @@ class Relay:
         start_without_signals(self._thread)
 
     def finish(self, end: CommandEnd, seconds: float) -> Verdict:
-        """Pass on the rest and the command's end within `seconds`, and return the coordinator's last verdict."""
+        """Send the remaining records and the command's exit to the coordinator, and return its last verdict.
+
+        This waits for at most `seconds`.
+        """
         self._end = end
         self._has_ended.set()
         self._thread.join(seconds)
@@ -160,7 +163,7 @@ class Relay:
         self._unsent.append(RanksMessage(RankRecord(measured.group, rank, replace(record, stacks=None))))
 
     def _begin(self, group: Group) -> RankMetrics:
-        """Forget the previous group, and return the metrics of this one."""
+        """Reset the state for a new start of the ranks, and return its newly registered metrics."""
         if self._exported is not None:
             self._metrics.registry.unregister(self._exported.instruments)
         exported = RankMetrics(self._launch.training, metric_series.level(self._launch.spec))

@@ -106,7 +106,10 @@ class Command:
     def run(
         self, words: Sequence[str], environment: Mapping[str, str], has_hung: Callable[[], bool] = lambda: False
     ) -> int:
-        """Run the command until it exits or `has_hung`, end what it leaves behind, and return its exit code."""
+        """Run the command until it exits or `has_hung` returns True, and return its exit code.
+
+        Any processes that the command leaves behind are ended.
+        """
         shutdown.adopt_orphans()
         for number in FORWARDED:
             signal.signal(number, self._forward)

@@ -285,7 +285,7 @@ def summary(result: Result) -> list[str]:
 
 
 def _repeats(logged: str, health: Sequence[str]) -> bool:
-    """Return True if a logged warning is an earlier wording of one about the health, whose advice stays the same."""
+    """Return True if a logged warning repeats one of the `health` warnings, judged by the advice at its end."""
     return any(logged.rpartition("; ")[2] == each.rpartition("; ")[2] for each in health)
 
 

@@ -58,7 +58,7 @@ class Request:
 
     @property
     def search_path(self) -> str:
-        """Return the workers' PATH. A manifest's `python` is this one, and a typed command's is that of the shell."""
+        """Return the workers' PATH. In a manifest, `python` means this interpreter; in a typed command, the shell's."""
         paths = [str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
         return os.pathsep.join(reversed(paths) if self.is_typed else paths)
 
@@ -80,7 +80,7 @@ class Request:
         return self.command_of({})
 
     def command_of(self, own: Mapping[str, str]) -> list[str]:
-        """Return the command of the worker that has these variables, such as RANK, besides the manifest's."""
+        """Return one worker's command, expanded with its variables (`own`, such as RANK) and those of the manifest."""
         inherited = {name: os.environ[name] for name in self.unknown_variables if name in os.environ}
         variables = {**own, **inherited, **self.variables_of(own)}
         return [expanded(text, variables) for text in (*self.container.command, *self.container.args)]
@@ -91,7 +91,7 @@ class Request:
         return self.variables_of({})
 
     def variables_of(self, own: Mapping[str, str]) -> dict[str, str]:
-        """Return the manifest's variables for the worker that has these variables of its own."""
+        """Return the manifest's environment variables, expanded with one worker's variables (`own`, such as RANK)."""
         values: dict[str, str] = {}
         for variable in self.container.env:
             if variable.name not in self.unknown_variables:

@@ -75,7 +75,7 @@ class Replica(Child):
         return f"{self.name} {how}" + ("" if needless else f", after {scripts} finished: nothing is lost")
 
     def is_left(self) -> bool:
-        """Return True while the process or its script runs."""
+        """Return True if the process or its script is still running."""
         return self.code() is None or super().is_left()
 
     def end(self) -> End:

@@ -1,4 +1,4 @@
-"""The history of a local run: ask the failure table about its failures, and record its restarts and its goodput.
+"""Track a local run's attempts: apply the failure policy to its failures, and record its restarts and goodput.
 
 A script that uses torch.distributed itself keeps its own checkpoints, so it is restarted without `spec.checkpoint`. If
 the manifest sets `backoffLimit`, its errors are retried too, as in a cluster.
@@ -70,7 +70,10 @@ class RunHistory:
         self._shortfalls = {"skipped_updates": 0, "failed_saves": 0}  # Of earlier attempts and coordinators.
 
     def observe(self, status: Mapping[str, Any] | None) -> None:
-        """Learn from a status what kind of script runs. A replacement coordinator does not know."""
+        """Record whether the script is unmodified, if the status says so.
+
+        A replacement coordinator's status does not.
+        """
         if status and status.get("native") is not None:
             self.is_unmodified = bool(status["native"])
 
@@ -185,7 +188,10 @@ class RunHistory:
         return f"{why}. All processes restart from {origin} ({count}){skipped}"
 
     def _skip_checkpoint(self) -> None:
-        """Rule out this attempt's checkpoint. If the run began with it, the one before becomes its beginning."""
+        """Mark this attempt's checkpoint as damaged.
+
+        If the run started from that checkpoint, treat the previous one as the run's starting point.
+        """
         if self._resumed is None or self._resumed in self._damaged:
             raise CheckpointDamaged(f"{self.request.resume}: no other checkpoint is left")
         self._damaged.append(self._resumed)

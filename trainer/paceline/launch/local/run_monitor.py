@@ -270,7 +270,7 @@ class RunMonitor:
             self._verdict = self._history.judge([End(replica.name, message=str(error), is_killed=True)])
 
     def _is_replaceable(self, replica: Replica) -> bool:
-        """Return True if the others can continue, or wait for a replacement of this process."""
+        """Return True if the other processes can continue without this one, or can wait for its replacement."""
         spec = self._request.training.spec
         replicas = self._processes.replicas
         workers = [other for other in replicas if other.is_worker]

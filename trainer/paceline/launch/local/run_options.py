@@ -27,7 +27,7 @@ class RunOptions(BaseModel):
 
     @classmethod
     def read(cls, folder: Path) -> Self:
-        """Return the options of a run folder. That of an earlier release has none. Raises SpecError."""
+        """Return the options saved in a run folder. Folders from earlier releases have none. Raises SpecError."""
         try:
             return cls.model_validate(bounded_reading.json_object(folder, OPTIONS) or {})
         except ValidationError as error:
@@ -35,7 +35,8 @@ class RunOptions(BaseModel):
             raise SpecError([f"{folder / OPTIONS}: {name} is invalid; delete the file, and pass the options"]) from None
 
     def missing_from(self, given: Self) -> Self:
-        """Return the options that a resume with the `given` ones leaves out, and that apply to its file."""
+        """Return the saved options that a resume should inherit: those that `given` omits and that apply to its file.
+        """
         # A run folder may come from anyone, so it never chooses where to write.
         names = ["checkpoint_every", "stall_timeout"]
         if scripts.is_script(given.file):
@@ -45,7 +46,7 @@ class RunOptions(BaseModel):
         return self.model_validate({name: getattr(self, name) for name in names if getattr(given, name) is None})
 
     def words(self) -> list[str]:
-        """Return the options as the end of a command line."""
+        """Return the options as command-line arguments, followed by the script's arguments."""
         values = self.model_dump(exclude={"file", "arguments"}, exclude_none=True)
         words = [word for name, value in values.items() for word in (f"--{name.replace('_', '-')}", str(value))]
         return [*words, "--", *self.arguments] if self.arguments else words

@@ -85,7 +85,7 @@ class RunProcesses:
         )
 
     def launcher_hint(self, end: End) -> str | None:
-        """Return why a worker has failed before it joined, if the cause is the way in which Paceline has started it."""
+        """Return a hint if a worker failed before joining because of the way Paceline launched it, or else None."""
         if self.spec.runs_command:
             return world_size.hint(self.spec, end, end.traceback)
         if not self.spec.ring:
@@ -242,7 +242,10 @@ class RunProcesses:
         )
 
     def _own_gpus(self, rank: int) -> dict[str, str]:
-        """Return the variables that give a rank its GPUs, and that list those of the ranks that would share its pod."""
+        """Return the environment variables that assign a rank its GPUs.
+
+        With several processes per pod, they also list the GPUs of all ranks that would share its pod in a cluster.
+        """
         if not self._gpus:
             return {}
         size = self.spec.world_size

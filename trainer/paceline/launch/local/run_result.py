@@ -101,7 +101,10 @@ class ResultWriter:
         )
 
     def _parsed(self, polled: dict[str, Any]) -> Status:
-        """Return the last status. An invalid one costs the result its measurements, but does not fail the run."""
+        """Parse the last polled status.
+
+        If it is invalid, show a note and return an empty status, so the run still ends.
+        """
         try:
             return Status.from_json(polled) if polled else Status(workers=())
         except ValueError as error:

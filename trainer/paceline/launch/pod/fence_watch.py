@@ -24,7 +24,7 @@ class FenceWatch:
 
     @property
     def error(self) -> Superseded | None:
-        """Return the error to end with, if the pod is superseded."""
+        """Return the Superseded error if a newer pod has taken over one of the fences, or else None."""
         return next((error for fence in self._fences if (error := fence.error)), None)
 
     def watch_checkpoints(self, launch: ProcessSettings) -> None:

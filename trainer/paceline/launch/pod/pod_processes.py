@@ -65,7 +65,8 @@ class PodProcesses:
     ) -> None:
         """Start a process for each environment. Raises OSError.
 
-        Unless it `captures` their output, they inherit it. Otherwise `on_lines` gets each line that the pod's log does.
+        If `captures` is True, their output is copied to the pod's log and passed to `on_lines`. Otherwise, or on a
+        terminal, they inherit standard output and standard error.
         """
         self._unmodified_file = self._temporary_file()
         shared = {SUPERVISOR: str(os.getpid()), UNMODIFIED_FILE: str(self._unmodified_file or "")}
@@ -122,7 +123,7 @@ class PodProcesses:
                         self._note_failure(child)
 
     def _note_failure(self, child: Child) -> None:
-        """Record a process's failure. After the first, end the others."""
+        """Record a process's failure. If it is the first one, end the other processes."""
         self._failed[child] = time.time()
         if child.why_killed:  # The operator reads only the record.
             failure.write(ProcessStopped(child.why_killed), child.failure_file)
@@ -181,7 +182,7 @@ class PodProcesses:
         return None if text is None else parse_spec(text)
 
     def _temporary_file(self) -> Path | None:
-        """Create a file that the processes can open until they have ended, and that no folder shows."""
+        """Create an unnamed temporary file that the processes can open until they have ended."""
         for folder in TEMPORARY_FOLDERS if os.path.isdir("/proc/self") else ():
             with suppress(OSError):
                 file = self._files.enter_context(tempfile.TemporaryFile(dir=folder))
@@ -190,7 +191,7 @@ class PodProcesses:
 
 
 def _write_lines(descriptor: int, name: str, on_lines: OnLines | None, lines: list[bytes]) -> None:
-    """Write to the pod's log, which shows only finished lines."""
+    """Write complete lines to the pod's log, and pass them to `on_lines`."""
     if on_lines is not None:
         on_lines(name, lines)
     with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Remove the shared memory that an attempt leaves in a pod that stays, as the end of its container would."""
+"""Remove the shared memory that an attempt leaves behind when its pod restarts in place."""
 
 import shutil
 from contextlib import suppress
@@ -6,7 +6,10 @@ from pathlib import Path
 
 
 class SharedMemory:
-    """A pod's own folder of shared memory, or None. Killed processes leave their segments there."""
+    """A cleaner for the segments that killed processes leave in a pod's shared memory folder.
+
+    It does nothing if `folder` is None.
+    """
 
     def __init__(self, folder: str | None) -> None:
         self._folder = folder

@@ -106,7 +106,10 @@ class CheckpointController:
             self._completion.record_dropped(worker, state)
 
     def replaced(self, worker: int, snapshot_at: Callable[[int], bytes | None]) -> None:
-        """Handle a worker's replacement. `snapshot_at` returns its snapshot after a given number of updates."""
+        """Tell the pending checkpoint that a worker was replaced.
+
+        `snapshot_at` returns the worker's snapshot after a given number of updates.
+        """
         if self._completion is not None:
             self._completion.replaced(worker, snapshot_at)
 
@@ -154,7 +157,7 @@ class CheckpointController:
         return {w for w, incarnation in incarnations.copy().items() if self._membership.is_newest(w, incarnation)}
 
     def _answer_ending(self, completion: Completion, requester: Requester, request: AwaitCheckpoint) -> CheckpointState:
-        """Tell a worker whether the checkpoint of `request.step`, for which it has sent its state, is over.
+        """Tell a worker whether the checkpoint of `request.step`, for which it has sent its state, has finished.
 
         A terminating worker that has sent no state passes step 0 to request a checkpoint. `over` then means that there
         is none to wait for.

@@ -182,7 +182,7 @@ class ControlClient:
             return bool(self._states or self._resumed_step)
 
     def _try(self, *actions: Callable[[], None]) -> None:
-        """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
+        """Call each of `actions`. On an error, warn and skip the remaining ones, so that training continues."""
         try:
             with beside_captures():  # Reports read the device's events.
                 for each in actions:

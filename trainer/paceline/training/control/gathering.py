@@ -58,7 +58,7 @@ class GatherRound:
 
 
 class Gathering:
-    """The rounds of collective calls.
+    """The state of all `all_gather` and `mean` calls on the control server, with one round for each call.
 
     `gathered` is called after each complete round, with True if a replacement could replay all calls so far.
     `in_lockstep` means that all workers make each call at the same position. `stepped` returns when a worker that is

@@ -41,11 +41,14 @@ Named = TypeVar("Named", FirstValue, CompareText)
 
 
 class WorkersMet(Message, frozen=True, tag_field="op", tag="met"):
-    """The fact that all workers have passed the first rendezvous."""
+    """A journal entry saying that all workers have passed the first rendezvous."""
 
 
 class RingFormed(Message, frozen=True, tag_field="op", tag="regroup"):
-    """The newest ring that this worker has joined, and the missing workers with the first incarnation to admit."""
+    """A journal entry with the newest ring that this worker has joined.
+
+    It also lists the missing workers, each with the first incarnation that may be admitted.
+    """
 
     generation: int
     without: dict[int, int]
@@ -53,20 +56,20 @@ class RingFormed(Message, frozen=True, tag_field="op", tag="regroup"):
 
 
 class StepAnswered(Message, frozen=True, tag_field="op", tag="save"):
-    """The coordinator's instructions after a step."""
+    """A journal entry with the coordinator's instructions after a step."""
 
     step: int
     answer: AfterStep
 
 
 class ValuesReported(Message, frozen=True, tag_field="op", tag="reported"):
-    """The newest of each value that the script has reported."""
+    """A journal entry with the newest value of each metric that the script has reported."""
 
     values: dict[str, Number]
 
 
 class WeightsReported(Message, frozen=True, tag_field="op", tag="weights"):
-    """An optimizer group's newest checksums."""
+    """A journal entry with an optimizer group's newest weight checksums."""
 
     checksums: Checksums = msgspec.field(name="told")
 

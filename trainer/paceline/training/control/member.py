@@ -1,4 +1,4 @@
-"""The control plane's one record of each worker. `Membership` owns the records, and alone changes them."""
+"""The control server's record of each worker. Only `Membership` changes these records."""
 
 import math
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The messages on a worker's report connection, and those that a server sends to a worker unasked."""
+"""The messages on a worker's report connection, and the unsolicited messages that a server sends to a worker."""
 
 from typing import Annotated, Any
 

@@ -70,7 +70,7 @@ class ControlPlane:
         )
 
     def can_resume(self, worker: int) -> bool:
-        """Return True if a replacement could get to where this worker is."""
+        """Return True if a replacement could resume from this worker's current position."""
         return worker_loss.can_resume(self.membership.members[worker], self.situation())
 
     def poll_absence(self) -> None:
@@ -93,7 +93,7 @@ class ControlPlane:
         self.statistics.gathered()
 
     def announce_servers_end(self) -> None:
-        """Record that a server is terminating, so that no worker is replaced alone any more."""
+        """Record that a server is terminating, so that lost workers are no longer replaced individually."""
         self.servers_end = True
 
     def judge_gradients(self, group: int, reports: GradientReports) -> dict[int, WorkerQuarantined]:

@@ -58,7 +58,7 @@ class SnapshotMirror(Protocol):
 
 
 class ReportServer:
-    """The other end of every worker's `ControlClient`, on the control server.
+    """The control server's handler for the connections from the workers' `ControlClient`s.
 
     Each report connection's thread runs `serve`. `leave` stops the training from waiting for a finished worker, and
     `decided_steps` returns a worker's number of decided steps, or 0 if that is the update count.

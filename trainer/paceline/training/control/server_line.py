@@ -1,4 +1,4 @@
-"""A worker's connection for unsolicited messages from the control server."""
+"""A worker's connection for receiving unsolicited messages from the control server."""
 
 import logging
 import threading
@@ -18,7 +18,9 @@ log = logging.getLogger("paceline")
 
 
 class ServerLine(Generic[M]):
-    """The connection, which reconnects when it breaks, and a thread that passes each message to `handle`.
+    """A connection to the control server that reconnects when it breaks, with a thread that receives its messages.
+
+    Every message is of type `kind`. That thread calls `handle`, which returns the answer, or None if there is none.
 
     Every message is of type `kind`. `handle` runs on that thread, and returns the answer, or None if there is none.
     """

@@ -23,7 +23,7 @@ ENDED_EARLY = (
 
 @dataclass(frozen=True)
 class Share:
-    """The number of steps that one worker and the workers it replaced had made when its script ended."""
+    """The number of steps that one rank had made when its script ended, including those made before any replacement."""
 
     steps: int
     total_steps: int | None

@@ -1,4 +1,4 @@
-"""The control plane's public documents: /status, the final summary, and what a failed server leaves behind."""
+"""Build the control server's output: the /status page, the final summary, and the status added to a failure."""
 
 import time
 from typing import Any

@@ -39,41 +39,41 @@ class Answer(Message, frozen=True):
 
 
 class SetKey(Request[None], frozen=True, tag="set"):
-    """Set a key."""
+    """A request to set a key."""
 
     key: str
     value: bytes
 
 
 class GetKeys(Request[list[bytes]], frozen=True, tag="get"):
-    """Wait for keys, and return the values of as many leading ones as fit into a frame."""
+    """A request to wait for keys. The answer has the values of as many of the first keys as fit into a frame."""
 
     keys: list[str]
     timeout: Seconds | None = None
 
 
 class WaitForKeys(Request[None], frozen=True, tag="wait"):
-    """Wait until all keys are set."""
+    """A request to wait until all keys are set."""
 
     keys: list[str]
     timeout: Seconds | None = None
 
 
 class CheckKeys(Request[bool], frozen=True, tag="check"):
-    """Return True if all keys are set."""
+    """A request to check keys without waiting. The answer is True if all are set."""
 
     keys: list[str]
 
 
 class AddToKey(Request[int], frozen=True, tag="add"):
-    """Add to a counter, and return its new value."""
+    """A request to add to a counter. The answer is the counter's new value."""
 
     key: str
     amount: int
 
 
 class CompareAndSet(Request[bytes], frozen=True, tag="compare_set"):
-    """Set a key if it has the expected value, and return the resulting value."""
+    """A request to set a key if it has the expected value. The answer is the resulting value."""
 
     key: str
     expected: bytes
@@ -81,20 +81,20 @@ class CompareAndSet(Request[bytes], frozen=True, tag="compare_set"):
 
 
 class DeleteKey(Request[bool], frozen=True, tag="delete"):
-    """Remove a key, and return True if it existed."""
+    """A request to remove a key. The answer is True if the key existed."""
 
     key: str
 
 
 class CountKeys(Request[int], frozen=True, tag="count"):
-    """Return the number of keys."""
+    """A request for the number of keys."""
 
 
 # Values on which the workers must agree.
 
 
 class FirstValue(Request[str], frozen=True, tag="first"):
-    """Return the first value that worker 0 sent under a name."""
+    """A request for the first value that worker 0 sent under a name."""
 
     name: str
     value: Value
@@ -102,7 +102,10 @@ class FirstValue(Request[str], frozen=True, tag="first"):
 
 
 class CompareText(Request[int | None], frozen=True, tag="agree"):
-    """Return a worker that sent another text under this name, without waiting for any."""
+    """A request to compare a text with the other workers' texts of the same name, without waiting for them.
+
+    The answer is a worker whose text differs, if there is one.
+    """
 
     name: str
     text: str
@@ -112,7 +115,7 @@ class CompareText(Request[int | None], frozen=True, tag="agree"):
 
 
 class Gather(Request[list[str]], frozen=True, tag="gather"):
-    """Return every worker's value in rank order."""
+    """A request to gather one value from every worker. The answer lists the values in rank order."""
 
     call: int  # Counted from 1 in each process.
     function: str = msgspec.field(name="what")  # The function that the script called.
@@ -124,15 +127,15 @@ class Gather(Request[list[str]], frozen=True, tag="gather"):
 
 
 class LeaveStore(Request[None], frozen=True, tag="leave"):
-    """Finish a worker whose script has used the store but never distributed a model."""
+    """A request to mark a worker as finished, if its script has used the store but never distributed a model."""
 
 
 class GpuUnused(Request[None], frozen=True, tag="gpu_unused"):
-    """Declare that this worker trains on the CPU, although it was given a GPU."""
+    """A notice that this worker trains on the CPU, although it was given a GPU."""
 
 
 class Irreplaceable(Request[None], frozen=True, tag="irreplaceable"):
-    """Declare that the loss of this worker must restart the whole training."""
+    """A notice that the loss of this worker must restart the whole training."""
 
     reason: str = ""
 
@@ -148,7 +151,10 @@ class CheckpointState(Message, frozen=True):
 
 
 class AwaitCheckpoint(Request[CheckpointState], frozen=True, tag="ending"):
-    """Ask about the checkpoint for which this worker has sent its snapshot. With step 0, request one if it `ends`."""
+    """A request for the state of the checkpoint for which this worker has sent its snapshot.
+
+    With step 0 and `ends` set, it requests a new checkpoint.
+    """
 
     step: int
     ends: bool  # The worker is terminating.
@@ -164,23 +170,26 @@ class AfterStep(Message, frozen=True):
 
 
 class StepEnded(Request[AfterStep], frozen=True, tag="save"):
-    """Ask the coordinator what to do after a step."""
+    """A request for the coordinator's instructions after a step."""
 
     step: int
 
 
 class PartSaved(Request[None], frozen=True, tag="saved"):
-    """Report this worker's part of a checkpoint."""
+    """A report on this worker's part of a checkpoint."""
 
     part: PartReport
 
 
 class ResumeLocation(Request[str | None], frozen=True, tag="resume"):
-    """Return the location of the checkpoint that the training resumes from."""
+    """A request for the location of the checkpoint that the training resumes from."""
 
 
 class AwaitRestore(Request[bool], frozen=True, tag="restored"):
-    """Wait briefly for the other workers to read their shares of an optimizer group. The answer is True to continue."""
+    """A request to wait briefly until all workers have read their shares of an optimizer group's checkpoint.
+
+    The answer is True if this worker can continue.
+    """
 
     group: Group
 
@@ -189,24 +198,27 @@ class AwaitRestore(Request[bool], frozen=True, tag="restored"):
 
 
 class Meet(Request[None], frozen=True, tag="meet"):
-    """Wait until every worker has started. `native` means that the script uses torch.distributed itself."""
+    """A request to wait until every worker has started.
+
+    `native` means that the script uses torch.distributed itself.
+    """
 
     native: bool = False
 
 
 class IsReplacement(Request[bool], frozen=True, tag="takes_place"):
-    """Return True if this process replaces a lost worker."""
+    """A request whose answer is True if this process replaces a lost worker."""
 
 
 class RingBroken(Request[None], frozen=True, tag="broken"):
-    """Report that the ring broke in a step. `too_late` means that this worker timed out."""
+    """A report that the ring broke in a step. `too_late` means that this worker timed out."""
 
     step: int
     too_late: bool
 
 
 class NonFiniteStep(Request[None], frozen=True, tag="gradients"):
-    """Report a step whose mean gradient is not finite, and wait for all workers' reports."""
+    """A report of a step whose mean gradient is not finite. It is answered once all workers have reported."""
 
     group: Group = msgspec.field(name="pair")
     step: Count
@@ -223,7 +235,10 @@ class NewRing(Message, frozen=True):
 
 
 class Regroup(Request[NewRing | None], frozen=True, tag="regroup"):
-    """Wait for the others to form the generation after `before`. The answer is None while they are still training."""
+    """A request to wait for the other workers to rebuild the ring as the generation after `before`.
+
+    The answer is None while they are still training.
+    """
 
     before: int
     # The worker's progress, which the coordinator relays to the others. A replacement has none.

@@ -12,7 +12,9 @@ from paceline_core.errors import PeerLost
 
 
 class WorkerLines:
-    """The newest such connection of each worker. `news` is notified when a connection ends.
+    """A server's connections for sending unsolicited messages, one for each worker.
+
+    `news` is notified when a connection ends.
 
     Each connection's own thread registers it, and any thread may send.
     """

@@ -77,7 +77,7 @@ def respond(member: Member, situation: Situation) -> Response:
 
 
 def can_resume(member: Member, situation: Situation) -> bool:
-    """Return True if a replacement can get to where this worker was, without a long replay."""
+    """Return True if a replacement can reach this worker's position without a long replay."""
     if not situation.can_replay_calls or situation.servers_end:  # The others would have to repeat those calls.
         return False
     if member.is_irreplaceable:
@@ -129,7 +129,7 @@ def lost(worker: int) -> PeerLost:
 
 
 class Topology(Protocol):
-    """The steps in which parameter servers and a ring differ."""
+    """The interface for the parts of handling a lost worker that differ between parameter servers and a ring."""
 
     def newly_lost(self) -> list[int]:
         """Declare workers lost, with the grace periods that suit the topology, and return them."""

@@ -9,7 +9,11 @@ from paceline_core.bounds import MAX_NAMES
 
 
 class Observed(Answer):
-    """The contents of observed.json. That of the run folder names the `latest` analysis, whose own holds the rest."""
+    """The contents of observed.json.
+
+    The file in the run folder only names the `latest` analysis folder, and the file in that folder has the other
+    fields.
+    """
 
     format: Literal[1]
     latest: Annotated[str, Field(pattern=r"^attempts/[0-9]+/analysis-[0-9a-f]+$")] | None = None

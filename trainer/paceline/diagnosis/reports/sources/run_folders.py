@@ -170,7 +170,7 @@ class ObservedRun(Run):
         return _observed(self.folder).program
 
     def training(self) -> DistributedTraining:
-        """Raise SpecError."""
+        """Raise SpecError, because an observed job has no manifest."""
         raise SpecError([f"{self.name}: is an observed job, which has no manifest; use `paceline run` for this"])
 
     def snapshot(self) -> Snapshot:

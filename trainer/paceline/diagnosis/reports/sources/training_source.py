@@ -25,7 +25,10 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Process:
-    """A process and one of its pages. Calling `fetch` can raise SpecError; while it runs, `fetch` takes a `query`."""
+    """A process of a training, with a function that fetches one of its HTTP pages.
+
+    `fetch` can raise SpecError, and accepts a `query` while the training runs.
+    """
 
     replica: str
     fetch: Callable[..., Any]

@@ -88,7 +88,10 @@ class StoreClient:
             return values
 
     def first(self, name: str, value: str, waits_for: str) -> str:
-        """Return the first value that worker 0 stored under this name, which a replacement of worker 0 gets too."""
+        """Return the first value that worker 0 stored under this name.
+
+        A replacement of worker 0 gets the same value.
+        """
         with self._lock:
             return self._ask(requests.FirstValue(name, value, waits_for))
 

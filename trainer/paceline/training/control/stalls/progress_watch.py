@@ -152,7 +152,10 @@ class ProgressWatch:
             process.communicate()
 
     def _samples(self) -> Iterator[str]:
-        """Yield one line of the worker's state for the idle reporter at a time. An idle worker's includes a report."""
+        """Yield the worker's state as lines for the idle reporter.
+
+        While the worker is idle, each line includes a report.
+        """
         # A signal to a thread's ID goes to that thread, and so does not interrupt a system call of the script.
         target = threading.get_native_id() if sys.platform == "linux" else os.getpid()
         watch = IdleWatch(self._clock, self._loaders, self._launch.node, self._limit / 2)
