@@ -226,9 +226,7 @@ class Observed:
 
 
 def failed_on_its_own(pod: Pod) -> bool:
-    """Return True if the pod failed with an error in its script or in Paceline, and not by a signal or a peer's
-    failure.
-    """
+    """Return True if the pod failed with an error in its script or in Paceline, not by a signal or a peer's failure."""
     if pod.phase != "Failed" or pod.stopped or pod.end is None:
         return False
     return 0 < pod.end.code <= SIGNALLED and not pod.end.details.get("victim")

@@ -25,8 +25,7 @@ class PackedCode:
     sha256: str
 
     def in_secrets(self, prefix: str) -> tuple[Archive, dict[str, dict[str, bytes]]]:
-        """Return the `Archive` and the data of each Secret, for code sent in Secrets whose names start with `prefix`.
-        """
+        """Return the `Archive` and each Secret's data, for code sent in Secrets whose names start with `prefix`."""
         data = self.file.read_bytes()
         secrets = {}
         for index, start in enumerate(range(0, len(data), PART_BYTES)):

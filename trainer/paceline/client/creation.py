@@ -289,8 +289,7 @@ class Creation:
             self._api.delete("secrets", name)
 
     def _adopt(self, created: TrainingInfo) -> None:
-        """Make the training own its Secrets, and record where its results go, so that they can be found after deletion.
-        """
+        """Make the training own its Secrets, and record its results' location so that it outlives the training."""
         owner = {"apiVersion": API_VERSION, "kind": KIND, "name": self._name, "uid": created.uid}
         for name in self._secrets:
             self._api.patch("secrets", name, {"metadata": {"ownerReferences": [owner]}})

@@ -66,8 +66,7 @@ def is_owned(pod: Object, uid: str) -> bool:
 
 
 def started(pod: Object) -> list[tuple[str, bool]]:
-    """Return (name, is running) for each of Paceline's containers in the pod that has started, init containers first.
-    """
+    """Return (name, is running) for each of Paceline's started containers in the pod, init containers first."""
     status = pod.get("status") or {}
     containers = (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ()))
     states = [(container["name"], container.get("state", {})) for container in containers]

@@ -1,4 +1,4 @@
-"""The checks that a worker makes alone: software, driver, device and the libraries that speed depends on."""
+"""The checks that each worker runs by itself: software, driver, device and performance libraries."""
 
 import ctypes
 import os
@@ -38,7 +38,7 @@ def synchronize(device: torch.device) -> None:
 
 
 def check(device: torch.device) -> list[Finding]:
-    """Return this worker's findings."""
+    """Run the checks on this worker's machine and device, and return the findings."""
     versions = (
         f"Paceline {paceline.__version__}, torch {torch.__version__}, Python {platform.python_version()}, "
         f"{platform.system()} {platform.machine()}"
@@ -58,7 +58,7 @@ def check(device: torch.device) -> list[Finding]:
 
 
 def check_driver(device: torch.device, driver: gpu_driver.Driver, environment: Mapping[str, str]) -> Finding:
-    """Fail if the machine or the pod has a GPU that PyTorch does not see."""
+    """Check the GPU driver. The finding is a failure if the machine or the pod has a GPU that PyTorch does not see."""
     if device.type != "cpu":
         versions = f"NVIDIA {driver.version} for CUDA {driver.cuda}; torch is built for CUDA {driver.torch_cuda}"
         return Finding("driver", Result.OK, versions if driver.version else f"{device.type} is available")

@@ -50,7 +50,10 @@ class DeviceLoad:
 
 
 class Trial:
-    """One worker's part in a training. The caller distributes or wraps `model`, trains it, and asks for the verdict."""
+    """One worker's model and data for a test training.
+
+    The caller distributes or wraps `model`, and then calls `train` and `compare`.
+    """
 
     def __init__(self, device: torch.device, dtype: torch.dtype = torch.float32, steps: int = STEPS) -> None:
         self.device = device

@@ -16,7 +16,10 @@ HALF_STEPS = 10  # In bfloat16.
 
 
 def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = None) -> Iterator[Finding]:
-    """Yield the findings of one training as they are made. Every worker must run this, and all get the same."""
+    """Run the checks and test trainings, and yield each finding.
+
+    Every worker must call this, and all get the same findings.
+    """
     device = machine.own_device()
     if checks_machine:
         by_worker = paceline.all_gather([finding.to_line() for finding in machine.check(device)])
@@ -35,7 +38,7 @@ def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = 
 
 
 def main() -> None:
-    """Make the checks, and print the findings on worker 0."""
+    """Run the checks, and print the findings on worker 0."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--machine", action="store_true", help="also check the devices and the collectives")
     parser.add_argument("--slowed", type=int, metavar="RANK", help="the worker whose device gets extra work")

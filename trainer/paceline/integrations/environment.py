@@ -29,7 +29,7 @@ def is_worker() -> bool:
 
 
 def training() -> "Training":
-    """Return this worker's training."""
+    """Return this worker's `Training` object."""
     found = _training()
     assert found is not None, "only a worker asks for it"
     return found
@@ -41,7 +41,10 @@ def alone(is_alone: bool = True) -> AbstractContextManager[None]:
 
 
 def record_loop(budget: str, dataset: Any, batch_size: int | None) -> None:
-    """Record a framework's loop, with which a resume is compared. `batch_size` is one worker's samples per step."""
+    """Record the settings of a framework's training loop, so that a resume can detect changes to them.
+
+    `batch_size` is one worker's samples per step.
+    """
     training().script.run.set_loop(budget=budget, samples=length_of(dataset), batch_size=batch_size)
 
 
@@ -94,7 +97,7 @@ def prepare_for_accelerate() -> None:
 
 
 def check_movable(model: torch.nn.Module) -> None:
-    """Raise UsageError for a table on the meta device, where a framework is about to fail to move the model."""
+    """Raise UsageError if a sparse embedding table is on the meta device, because the framework could not move it."""
     for name, module in sparse_embeddings(model).items():
         if type(module.weight) is torch.nn.Parameter and module.weight.is_meta:
             raise UsageError(

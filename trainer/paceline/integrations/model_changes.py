@@ -62,7 +62,7 @@ class ModelChanges:
         return bool(self._masks()) or any(self._added_groups())
 
     def is_complete(self) -> bool:
-        """Return True if `load_state_dict` would rebuild the current tensors and groups from the first ones."""
+        """Return True if `load_state_dict` can recreate the current tensors and groups from the initial ones."""
         layout = self._layout()
         for name in self._masks():
             layout[name] = layout.pop(f"{name}_orig")

@@ -9,7 +9,9 @@ from paceline.training._torch.tensor_watcher import TensorWatcher
 
 
 class OtherModels:
-    """The tensors of those models that have changed since `watch`. A frozen teacher adds nothing to a checkpoint.
+    """The saved state of the prepared models that no optimizer trains: their tensors that changed since `watch`.
+
+    A frozen teacher model therefore adds nothing to a checkpoint.
 
     `models` returns the models by their position among the prepared ones.
     """

@@ -67,7 +67,7 @@ class PreparedBatches:
             self.skipped = 0
 
     def _batches_before(self, rest: Remainder) -> int:
-        """Return how many of this worker's batches an earlier set of workers has used, rounded down."""
+        """Return how many of this worker's batches were used before the number of workers changed, rounded down."""
         used = _used_prefix(rest)
         with suppress(TypeError):  # A stream has no length.
             if used and used >= len(self._original) * self._batch_size:

@@ -195,7 +195,7 @@ class TrainerProgress:
 
 
 def _savable(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that a snapshot can hold. The script passes the others again."""
+    """Return the arguments that can be saved in a snapshot. The script passes the others again when it resumes."""
     found = {}
     for name, value in arguments.items():
         with suppress(TypeError):

@@ -13,7 +13,7 @@ _warn_once = script_warnings.WarnOnce()
 
 
 def is_custom(owner: object, method: str) -> bool:
-    """Return True if an object has this method from the script or a library, and not from its framework."""
+    """Return True if the object's `method` is defined by the script or a library, and not by the framework."""
     found = getattr(owner, method, None)
     return found is not None and str(getattr(found, "__module__", "")).partition(".")[0] not in FRAMEWORKS
 

@@ -1,4 +1,4 @@
-"""Fences: small files by which a pod that was replaced, but still reaches the storage, learns that it must stop.
+"""Fences: small files in the storage that tell a pod that it has been replaced and must stop writing.
 
 The *holder* of a fence writes its claim when it starts, and polls the file from then on. A claim with a higher epoch
 supersedes it, and so does a later claim with the same epoch. It overwrites a claim with a lower epoch.

@@ -28,7 +28,7 @@ class FolderStore(Store):
     """
 
     def read(self, path: str, most: int = RECORD_BYTES) -> bytes | None:
-        """Return a record, or None if it is missing."""
+        """Return the contents of a small file of at most `most` bytes, or None if it is missing."""
         return self._retried(path, lambda: bounded_reading.read_regular(Path(self.url), path, most))
 
     def status(self, path: str) -> os.stat_result | None:
@@ -43,7 +43,7 @@ class FolderStore(Store):
         return status.st_size if status and stat.S_ISREG(status.st_mode) else None
 
     def pieces(self, path: str, size: int) -> Iterator[bytes]:
-        """Yield a file in pieces. A retry continues after the last one."""
+        """Yield a file's contents in chunks. After an error, a retry continues after the last chunk."""
         position = 0
         rest = self._pieces_from(path, size, position)
 
@@ -77,7 +77,7 @@ class FolderStore(Store):
             os.fsync(file.fileno())
 
     def commit(self, name: str, data: bytes) -> bool:
-        """Write a record unconditionally, and make the whole folder durable."""
+        """Write a small file, replacing any existing one, and sync the whole folder to disk."""
         folder = Path(self.url)
         sync(folder)  # The files' names must be durable before the record refers to them.
         self.write(name, data)
@@ -129,7 +129,7 @@ class FolderStore(Store):
 
 @contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Yield the path at which to create and sync a file, and then give it its name."""
+    """Yield a temporary path for the caller to write and sync, and then rename that file to `path`."""
     path.parent.mkdir(mode=private_writing.FOLDER, parents=True, exist_ok=True)
     temporary = path.with_name(f".paceline-{secrets.token_hex(8)}")
     try:
@@ -145,7 +145,7 @@ def create(path: Path) -> BinaryIO:
 
 
 def sync(path: Path) -> None:
-    """Make a file, or the names in a folder, durable."""
+    """Sync a file, or a folder's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -70,7 +70,7 @@ class Channel:
         silent_peers.watch(connection, self._give_up)
 
     def bound(self, large: BoundedConnections) -> None:
-        """Receive large control frames only while `large` has a slot for this connection."""
+        """Limit large control frames: this connection may receive one only while it holds a slot of `large`."""
         self._large = large
 
     def notice_soon(self) -> None:
@@ -344,7 +344,7 @@ def wait_for_bytes(*channels: Channel) -> None:
 
 
 def _told_apart(error: Exception) -> Exception:
-    """Return the error, but convert a kernel ETIMEDOUT to a broken connection, to distinguish it from our timeout."""
+    """Return the error, but convert a kernel ETIMEDOUT to a broken connection, unlike Paceline's own timeout."""
     if isinstance(error, TimeoutError) and error.errno is not None:
         return ConnectionAbortedError(error.errno, error.strerror)
     return error

@@ -19,7 +19,7 @@ def open_channel(launch: ProcessSettings, connect_timeout: float, timeout: float
 
 
 def connect(launch: ProcessSettings, purpose: str, seconds: float = 0.0) -> Channel:
-    """Open a channel for `purpose` in the name of a worker. Without `seconds` to wait, make only one attempt."""
+    """Open a worker's channel of the kind `purpose`, retrying for `seconds`. By default, try only once."""
     channel = open_channel(launch, seconds, seconds or ANSWER_SECONDS)
     channel.introduce(header(launch, FrameKind.HELLO), Hello(WORKER, purpose))
     return channel

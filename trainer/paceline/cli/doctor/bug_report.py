@@ -51,8 +51,7 @@ def _versions() -> Iterator[str]:
 
 
 def _without_secrets(text: str, environment: Mapping[str, str]) -> str:
-    """Return the text with likely secrets hidden: values of secret-looking variables, and similar words or assignments.
-    """
+    """Return the text with likely secrets hidden: the values of such variables, and similar words or assignments."""
     values = [value for name, value in environment.items() if secret(name, value) and len(value) >= SHORTEST_SECRET]
     for value in sorted(values, key=len, reverse=True):
         text = text.replace(value, HIDDEN)

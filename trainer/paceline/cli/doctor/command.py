@@ -85,8 +85,7 @@ def pod_gpus(launch: ProcessSettings, environment: Mapping[str, str]) -> dict[st
 
 
 def _forget_worker_variables() -> None:
-    """Remove the environment variables that the launcher set for this worker, so that local runs do not inherit them.
-    """
+    """Remove the environment variables that the launcher set for this worker, so that local runs do not get them."""
     paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     for name in (*command_variables.NAMES, "MASTER_ADDR", "MASTER_PORT", "PYTHONPATH"):
         os.environ.pop(name, None)

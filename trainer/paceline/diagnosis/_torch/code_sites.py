@@ -32,7 +32,7 @@ Loop = tuple[int, int]  # The id of the code, and the loop's first offset.
 
 
 class Owner(Enum):
-    """The author of a frame's code."""
+    """The origin of a frame's code: the user, torch, Paceline or another library."""
 
     USER = auto()
     TORCH = auto()

@@ -50,7 +50,7 @@ GRADIENT_MODES = (
 
 @dataclass(slots=True)
 class _Slot:
-    """The observer of one function."""
+    """The callback that observes one function, and whether it is muted."""
 
     begin: Begin | None = None
     is_muted: bool = False

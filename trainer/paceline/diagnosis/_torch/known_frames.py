@@ -1,4 +1,4 @@
-"""The private functions of torch by which a stack is recognized."""
+"""The names of torch's private functions that show what a sampled stack is doing."""
 
 import sys
 from importlib.util import find_spec
@@ -35,7 +35,7 @@ def name(site: Site) -> str:
 
 
 def check() -> None:
-    """Warn of each function and module that this torch lacks. This does not import the compiler."""
+    """Warn about each expected function or module that this torch lacks. This does not import the compiler."""
     for each in sorted(ALL):
         if each not in COMPILES or each.partition(":")[0] in sys.modules:
             compat.optional(each, "findings may misname what a line does")

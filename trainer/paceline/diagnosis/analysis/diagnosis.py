@@ -31,7 +31,9 @@ Workers = Mapping[int, WorkerStatistics]
 
 
 class Diagnosis:
-    """The analysis of one training, with its straggler: the worst worker of the most costly finding that names any.
+    """The analysis of one training, including its straggler.
+
+    The straggler is the worst worker of the most costly finding that names a worker.
 
     Report connections' threads add steps, and HTTP threads read. It has its own lock, so that no update waits for it.
     """
@@ -64,7 +66,10 @@ class Diagnosis:
             self._analysis.samples[worker].add(sampled)
 
     def code_profile(self) -> list[dict[str, Any]]:
-        """Return the lines and stacks of the whole run: of all workers, or of the slowest and then of the others."""
+        """Return the sampled lines and stacks of the whole run, as one view of all workers.
+
+        If there is a slow worker, return one view of that worker and one of the others.
+        """
         with self._lock:
             slow = next((each for each in self._analysis.overall_findings() if each.worst is not None), None)
             sampled = [each.whole for each in self._analysis.samples]
@@ -88,7 +93,7 @@ class Diagnosis:
                 self._metrics.set(metrics.STRAGGLER, named[1].cost, str(named[0]), str(named[1].cause))
 
     def fill(self, status: Status, recent: Tally, whole: Tally, now: float) -> None:
-        """Set the findings and verdicts of /status, given the workers' lags in the recent rounds and in all of them."""
+        """Set the findings and verdicts of /status, given the workers' lags in recent rounds and in the whole run."""
         with self._lock:
             status.findings = tuple(self._analysis.recent_findings())
             status.overall_findings = tuple(self._analysis.overall_findings())
@@ -114,7 +119,10 @@ class Diagnosis:
         return named
 
     def _worst(self, findings: Sequence[Finding], before: int | None) -> tuple[int, Finding] | None:
-        """Return the straggler and its finding, or None. The previous one, `before`, stays if it is about as slow."""
+        """Return the straggler and its finding, or None.
+
+        The previous straggler, `before`, is kept if it is about as slow.
+        """
         finding = next((finding for finding in findings if finding.workers), None) if self._waits_for_all else None
         if finding is None or finding.worst is None:
             return None

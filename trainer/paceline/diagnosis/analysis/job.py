@@ -13,7 +13,7 @@ from paceline_core.spec import MAX_WORKERS, Level
 
 @dataclass(frozen=True)
 class Job:
-    """One job, as the process that analyzes it sees it."""
+    """The name, size and update mode of one job, as its statistics need them."""
 
     name: str
     world_size: int
@@ -25,7 +25,7 @@ class Job:
 
     @classmethod
     def launched(cls, launch: ProcessSettings) -> Self:
-        """Describe the training of a server or coordinator."""
+        """Create the `Job` of a training that Paceline has launched, from a server's or the coordinator's settings."""
         spec = launch.spec
         return cls(
             name=launch.training,
@@ -39,7 +39,7 @@ class Job:
 
     @classmethod
     def observed(cls, name: str, world_size: int, is_independent: bool = False, started: float | None = None) -> Self:
-        """Describe ranks that step together, or else independently. Raises SpecError if there are too many."""
+        """Create the `Job` of an observed command. Raises SpecError if it has too many ranks."""
         if world_size > MAX_WORKERS:
             raise SpecError([f"{name}: has {world_size:,} ranks, and at most {MAX_WORKERS:,} can be analyzed"])
         mode = modes.mode(modes.INDEPENDENT if is_independent else modes.WITHOUT_SERVERS)

@@ -17,7 +17,7 @@ AVERAGED_ROUNDS = 4
 
 
 class Roster(Protocol):
-    """The statistics' view of the control plane's worker records. No call may take a lock."""
+    """The interface through which the statistics ask which workers are training. Its methods must not take a lock."""
 
     left_out: set[int]  # The lost workers that the others train without.
 
@@ -61,7 +61,7 @@ class LockstepMatching:
             del self._arrivals[next(iter(self._arrivals))]
 
     def add(self, worker: int, rows: Sequence[ReportedStep]) -> list[MatchedStep]:
-        """Add a worker's steps, and return those that all workers but the left-out ones have now reported."""
+        """Add a worker's steps, and return the steps that all workers, except dropped ones, have now reported."""
         left_out = self._roster.left_out
         matched = []
         for row in rows:
@@ -87,7 +87,7 @@ class LockstepMatching:
 
 
 def _with_transit(step: Mapping[int, Work], arrivals: Mapping[int, float]) -> dict[int, Work]:
-    """Return each worker's `Work`, with an unexplained delay of its gradient moved from waiting to its link time.
+    """Return each worker's `Work`, with any unexplained delay of its gradient counted as link time, not as waiting.
 
     A delay is unexplained if the gradient arrived later than the worker's own work accounts for.
     """
@@ -113,7 +113,7 @@ class AverageMatching:
         self._unmatched = 0  # The steps of single workers since the last match.
 
     def add(self, worker: int, rows: Sequence[ReportedStep]) -> list[MatchedStep]:
-        """Add a worker's steps, and return one match of the training workers for each `world_size` steps."""
+        """Add a worker's steps. For every `world_size` steps, return one `MatchedStep` of the workers' averages."""
         works = [row.work() for row in rows if not row.is_warm_up]
         if not works:
             return []

@@ -41,7 +41,7 @@ class TrainingHealth:
 
     @property
     def unmeasured(self) -> str | None:
-        """Return why the job has no steps, if that is known."""
+        """Return the reason why no steps of the job have been measured, if that is known."""
         return self._weights.unmeasured
 
     def add(self, worker: int, rows: Sequence[ReportedStep], facts: WorkerFacts | None) -> None:

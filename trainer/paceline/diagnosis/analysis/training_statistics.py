@@ -182,7 +182,7 @@ class TrainingStatistics:
             return list(self._memory.warnings)
 
     def why_unmeasured(self) -> str | None:
-        """Return why the job has no steps, if that is known."""
+        """Return the reason why no steps of the job have been measured, if that is known."""
         with self._lock:
             return self._health.unmeasured
 
@@ -198,7 +198,10 @@ class TrainingStatistics:
             self._time.end(self.updated, time.monotonic())
 
     def status(self, is_running: bool = True) -> Status:
-        """Return /status with its measured fields. Updates wait only while a few workers are copied."""
+        """Return /status with the measured fields filled in.
+
+        Workers are copied a few at a time, to hold the lock briefly.
+        """
         ranks = range(len(self.workers))
         job = self._job
         status = Status(workers=(), training=job.name, topology=str(modes.mode(job.mode).topology), strategy=job.mode)

@@ -18,7 +18,7 @@ class WorkerMemory:
         self._urgent = {part: set[int]() for part in memory.PARTS}
 
     def add(self, worker: int, facts: WorkerFacts) -> None:
-        """Record a report. Workers usually leak together, so only the first one gets a warning."""
+        """Record a worker's memory use. Workers usually leak together, so only the first to leak gets a warning."""
         if facts.memory is None:
             return
         self.latest[worker] = facts.memory
@@ -34,7 +34,7 @@ class WorkerMemory:
             workers.add(worker)
 
     def export(self, is_training: Callable[[int], bool]) -> None:
-        """Update the metrics, whose number does not depend on the workers."""
+        """Update the memory metrics. The number of series does not grow with the number of workers."""
         for part in memory.PARTS if self.latest else ():
             self._metrics.set(metrics.LARGEST_MEMORY, max(getattr(each, part) for each in self.latest.values()), part)
         ranks = filter(is_training, set[int]().union(*self._urgent.values()))

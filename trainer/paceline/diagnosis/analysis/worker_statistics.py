@@ -55,7 +55,7 @@ class RecentSteps:
             self._remove(0)
 
     def leave_out(self, number: int) -> None:
-        """Forget a step that is not typical, unless it is the only one."""
+        """Remove the untypical step `number` from the recent steps, unless it is the only one."""
         if number in self._numbers and len(self._steps) > 1:
             self._remove(self._numbers.index(number))
 

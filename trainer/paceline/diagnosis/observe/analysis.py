@@ -100,7 +100,10 @@ class Analysis:
         return attempt.finish(conclusion, exit_code)
 
     def _finish_without_analysis(self, own: CommandEnd) -> Result | None:
-        """Add this command's failure to the result of another observer, or else write one without measurements."""
+        """Record the command's end in an observer that does not analyze the job.
+
+        Add a failure to another observer's result, or else write a result without measurements.
+        """
         attempt = self._attempt
         has_succeeded = not (own.exit_code or own.is_interrupted)
         if attempt is None and has_succeeded:
@@ -124,7 +127,7 @@ class Analysis:
         return None if has_succeeded else result
 
     def _warn_if_unmeasured(self) -> None:
-        """Print the first reason that a process has given for not being measured, once for all of them."""
+        """Print, once for the whole job, the first reason that a process has given for not being measured."""
         if not self._why_unmeasured:
             with suppress(OSError), open(self._settings.probe_file, errors="replace") as file:
                 self._why_unmeasured = file.readline(LONGEST).strip()
@@ -132,7 +135,7 @@ class Analysis:
                 say(self._why_unmeasured)
 
     def _commands(self) -> dict[str, CommandEnd]:
-        """Return the ends of the current attempt's commands."""
+        """Return the exit record of each command of the current attempt, by observer."""
         attempt = self._attempt
         members = {self._settings.observer, *(attempt.observers.values() if attempt else ())}
         unread = ends.observers(self._folder) - (self._earlier - members) - self._ends.keys()

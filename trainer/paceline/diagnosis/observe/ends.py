@@ -48,7 +48,7 @@ class CommandEnd(msgspec.Struct):
 
 
 def read_notes(settings: Settings) -> list[Note]:
-    """Return the notes of this observer's processes, oldest first, or none if they cannot be read."""
+    """Return the notes of this observer's processes, oldest first. The result is empty if they cannot be read."""
     path = Path(settings.notes)
     with suppress(OSError, SpecError, msgspec.DecodeError):
         data = bounded_reading.read_regular(path.parent, path.name, MAX_BYTES) if settings.notes else None
@@ -93,7 +93,7 @@ def of_command(settings: Settings, exit_code: int, received: int, output: str = 
 def _explained_aborts(
     output: str, exit_code: int, ranks: Mapping[int, ProcessEnd], running: Mapping[int, Note]
 ) -> dict[int, ProcessEnd]:
-    """Return the ends of the aborted ranks whose errors are in the output."""
+    """Return the exit records of the aborted ranks whose error messages appear in the output."""
     printed = symptoms.of_aborts(output)
     aborted = [rank for rank, end in ranks.items() if symptoms.is_unexplained_abort(end) and not end.is_stopped]
     if not ranks:  # The command is the rank itself, or has a launcher that leaves no note.
@@ -120,7 +120,7 @@ def written_output(path: str = "/proc/self/fd/2", start: int = 0) -> str:
 
 
 def merged(own: ProcessEnd | None, seen: ProcessEnd) -> ProcessEnd:
-    """Combine the end that a process has recorded with the end that its parent has seen.
+    """Combine a process's own record of its exit with the exit that its parent has seen.
 
     The two can differ, because the launcher may stop a process while it is already exiting.
     """
@@ -132,7 +132,7 @@ def merged(own: ProcessEnd | None, seen: ProcessEnd) -> ProcessEnd:
 
 
 def write(root: Path, observer: str, end: CommandEnd) -> None:
-    """Store a command's end. Raises OSError."""
+    """Write the record of a command's exit to the run folder. Raises OSError."""
     for folder in ((root / FOLDER).parent, root / FOLDER):
         folder.mkdir(private_writing.FOLDER, parents=True, exist_ok=True)
     private_writing.replace(root / FOLDER / f"{observer}.json", msgspec.json.encode(end))

@@ -33,7 +33,10 @@ STEP_FIELD = b"%15d}\n"  # The end of a line, with room for any step.
 
 @dataclass(frozen=True)
 class Note:
-    """The end of one rank, according to itself or to its launcher."""
+    """A record of how one rank ended, written by the rank or by its launcher.
+
+    A `StepNote` uses it for the last step.
+    """
 
     rank: bounds.Count | None  # None for a launcher that has failed by itself.
     end: ProcessEnd

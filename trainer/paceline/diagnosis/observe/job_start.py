@@ -96,7 +96,7 @@ def of_ranks(records: Sequence[StartRecord]) -> dict[int, StartRecord]:
 
 
 def evidence(records: Sequence[StartRecord]) -> list[Starting]:
-    """Convert the records for `failures.starts`, leaving out the ranks' helper processes."""
+    """Convert the start records to the input of `failures.starts`, leaving out the ranks' helper processes."""
     chosen = of_ranks(records)
     kept = (each for each in records if each.rank is None or each.stage != Stage.ALONE or chosen[each.rank] is each)
     return [_starting(record) for record in kept]

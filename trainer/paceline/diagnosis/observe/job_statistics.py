@@ -51,7 +51,7 @@ MISSING = (
 
 
 class JobStatistics:
-    """The statistics of one attempt of an observed job. It also serves as their `Roster` of running ranks.
+    """The statistics of one attempt of an observed job. The object also implements `Roster`.
 
     By default, it creates its own metrics, keeps no step log, and detects stalls with the user's `stall_seconds`. Pass
     `instruments`, `log` or `stalls` to replace those defaults. Times are from time.monotonic.

@@ -61,6 +61,6 @@ class LogReader:
 
 
 def checked(record: Record) -> Record:
-    """Return a decoded record of any release in today's form, with printable texts. Raises ProtocolError."""
+    """Return a decoded record of any release in the current format, with printable texts. Raises ProtocolError."""
     steps = [step.sanitized() for step in record.steps]
     return replace(record, steps=steps, facts=received_facts(record.facts, record.worker), worker=None)

@@ -132,7 +132,7 @@ def _end(own: ProcessEnd | None, noted: ProcessEnd | None, command: CommandEnd, 
 def _by_blame(ranks: Mapping[int, Process], commands: Mapping[str, CommandEnd]) -> list[Process]:
     """Return the failed ranks with the root cause first, and then the others.
 
-    No clocks are compared. But the ranks of one machine have noted their exceptions in the order of their failures.
+    No clocks are compared. Ranks on one machine are ordered by their exception notes, which they append as they fail.
     Otherwise, the order of `ranks` decides.
     """
     noted = {rank: index for command in commands.values() for index, rank in enumerate(command.ranks)}

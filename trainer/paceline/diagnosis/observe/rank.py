@@ -54,9 +54,9 @@ log = logging.getLogger("paceline")
 
 
 class ObservedRank:
-    """The measuring of one process that has imported torch.
+    """The measurement state of one process that has imported torch.
 
-    The process starts logging as a rank once it trains. So may a process that it forks before then.
+    The process starts logging as a rank once it trains. A process that it forks before then may become a rank too.
 
     The training thread only queues steps, and notes their number in a local file. All access to the folder is
     in other threads, because it may hang.

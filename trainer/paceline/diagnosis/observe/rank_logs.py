@@ -97,7 +97,7 @@ def list_logs(attempt: Path) -> tuple[dict[LogName, int], list[str]]:
 
 
 def claim(attempt: Path, rank: int, observer: str) -> Path:
-    """Return the path of the symbolic link with which a process without a process group claims a rank."""
+    """Return the path of the symbolic link that a process without a process group creates to claim a rank."""
     return attempt / f".process-{rank}.{observer}"
 
 

@@ -1,4 +1,4 @@
-"""The files in which processes keep their position until they train: `attempts/starts/OBSERVER.PID.json`."""
+"""The files in which starting processes record their current line: `attempts/starts/OBSERVER.PID.json`."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class WrappedCommand:
 
 
 def die_with_parent() -> None:
-    """Have this new process killed when its parent is, because SIGKILL cannot be forwarded."""
+    """Make the kernel kill this new process when its parent dies, because the parent cannot forward SIGKILL."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 

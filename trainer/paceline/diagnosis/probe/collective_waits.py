@@ -16,7 +16,7 @@ from paceline.diagnosis.probe.wait_time import Waiting
 
 
 class CollectiveWaits:
-    """A script's waits for collectives. `has_communicated` is True once one ran between two steps.
+    """A timer of a script's waits for collectives. `has_communicated` is True once a collective ran between two steps.
 
     On the CPU, the training thread waits. On a device, its stream does, and autograd's thread gives that stream work
     too while the training thread is inside backward().
@@ -46,7 +46,7 @@ class CollectiveWaits:
             collective_waits.observe_synchronous(self.begin, self.end)
 
     def step_ended(self) -> None:
-        """Check whether any process group was used since the first step, and follow the script's stream."""
+        """Record whether the step used any process group, and note the script's current GPU stream."""
         if self._clock.is_on_device:  # Lightning constructs DDP in a stream that it never uses again.
             self._stream = devices.module(self._device).current_stream(self._device)
         operations = collective_waits.operation_count()

@@ -27,7 +27,7 @@ Pause = tuple[float, float]  # Its start and end (time.perf_counter).
 
 
 class CollectorPauses:
-    """The latest pauses. Whichever thread triggers a collection records it."""
+    """A record of the latest garbage collection pauses. The thread that triggers a collection records it."""
 
     def __init__(self) -> None:
         self._pauses = deque[Pause](maxlen=MAX_PAUSES)
@@ -58,7 +58,8 @@ class CollectorPauses:
     def while_idle(self, queued: Step, ran: Step, pauses: Sequence[Pause]) -> Sequence[Pause]:
         """Return the parts of a step's garbage collection pauses during which the device had no work.
 
-        Without an event of its own, a pause counts from when the device reached the phase that the host was in.
+        If no device event was recorded for a pause, it counts from when the device reached the phase that the host was
+        in.
         """
         if queued.device is None:
             return pauses

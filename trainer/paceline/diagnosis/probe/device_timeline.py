@@ -51,7 +51,7 @@ class DeviceTimeline:
         return devices.is_capturing(self._device)
 
     def is_idle(self) -> bool | None:
-        """Return whether the training's stream has no queued work, or None if it cannot be asked."""
+        """Return whether the training's stream has no queued work, or None if the stream cannot be queried."""
         with suppress(AttributeError, RuntimeError), devices.beside_captures():
             # A query would invalidate a capture of the same stream, and only the default one is never captured.
             if self._stream == devices.module(self._device).default_stream(self._device):
@@ -69,7 +69,7 @@ class DeviceTimeline:
         self._waits.append((begin, end))
 
     def is_waiting(self) -> bool:
-        """Return True if the device is within such a wait now."""
+        """Return True if the device is waiting for other workers now."""
         with devices.beside_captures():
             return any(begin.event.query() and not end.event.query() for begin, end in list(self._waits))
 

@@ -40,7 +40,7 @@ class ForwardCallLog:
         self._awaits_backward = None
 
     def read(self) -> tuple[ForwardCalls, ...]:
-        """Return the calls of each line, or none if there are too many lines to compare."""
+        """Return the counts of forward passes for each calling line, or an empty tuple if there are too many lines."""
         lines = tuple(self._lines.copy().values())
         return lines if len(lines) < MAX_CALL_SITES else ()
 

@@ -1,4 +1,4 @@
-"""Sample the forked processes of DataLoaders. Each has a thread that sleeps until the worker asks for its stack."""
+"""Sample the stacks of DataLoader processes. Each runs a thread that sleeps until the worker requests its stack."""
 
 import json
 import os
@@ -39,11 +39,11 @@ class LoaderSamples:
         self._latest_at = 0.0
 
     def watch(self) -> None:
-        """Follow the loaders that this process starts from now on."""
+        """Install fork hooks, so that the DataLoader processes that start from now on can be sampled."""
         os.register_at_fork(before=self._before_fork, after_in_child=self._in_child)
 
     def stack(self) -> tuple[Site, ...]:
-        """Return a recent stack of a busy process, if there is one, and ask for the next. This never waits."""
+        """Return a recent stack of a busy DataLoader process, or (), and request the next one. This never blocks."""
         if self._sockets is None:
             return ()
         now = time.perf_counter()

@@ -1,4 +1,4 @@
-"""Read what the machine itself says about a worker's speed: waits for a CPU, throttling, and the GPU's clock."""
+"""Read the machine's counters that affect a worker's speed: waits for a CPU, throttling, and the GPU's clock."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class MachineState:
         self._stage = stage
 
     def mark_repeating_batches(self) -> None:
-        """Record that this worker computes on another one's batches, as in tensor parallelism."""
+        """Record that this worker processes the same batches as another worker, as in tensor parallelism."""
         self.repeats_batches = True
 
     def set_up(self, **settings: Any) -> None:
@@ -68,7 +68,7 @@ class MachineState:
         self.script = replace(self.script, **settings)
 
     def step_ended(self, _: int) -> None:
-        """Record which thread trains."""
+        """Record the calling thread as the training thread."""
         if self._thread is None:
             self._thread = threading.get_native_id(), torch.get_num_threads()
 

@@ -26,7 +26,8 @@ class OptimizerCalls:
     """A record of the optimizers' calls, each of which updates a *part*: a model, or some of its parameters.
 
     Updates of the *leading* part end the steps. The lead passes to a part that is updated twice within one step, and to
-    an optimizer that appears later in the run. Workers must count alike, so one's private optimizer never leads.
+    an optimizer that appears later in the run. All workers must count the same steps, so an optimizer that only one
+    worker has never leads.
     """
 
     def __init__(self, is_alone: bool) -> None:

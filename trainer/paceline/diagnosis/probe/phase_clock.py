@@ -1,4 +1,4 @@
-"""Divide a step's wall time into phases. Every moment belongs to exactly one, so they add up to the whole."""
+"""Divide a step's wall time into phases. Every moment belongs to exactly one phase, so they add up to the step."""
 
 from __future__ import annotations
 
@@ -59,7 +59,10 @@ class DeviceMarks(NamedTuple):
         return max(0.0, float(self.ready.event.elapsed_time(self.stamps[-1].event)) / 1e3 + self.ready.before + waited)
 
     def waited(self, only: int | None = None) -> dict[int, float]:
-        """Return the seconds that the stream waited within each phase of the finished step, or within `only` one."""
+        """Return the seconds that the stream waited in each phase of the finished step, by the phase's index.
+
+        If `only` is given, count only that phase.
+        """
         seconds = defaultdict[int, float](float)
         for wait in self.waits:
             if only in (None, wait.mark):
@@ -183,7 +186,7 @@ class PhaseClock:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def can_ask_device(self) -> bool:
-        """Return True if there is a device, and the calling thread captures no graph on it."""
+        """Return True if the device can be queried: there is one, and the calling thread is not capturing a graph."""
         return self._timeline is not None and not self._timeline.is_capturing()
 
     def is_device_idle(self) -> bool | None:
@@ -200,7 +203,7 @@ class PhaseClock:
         return self.phase == "wait" or (self._timeline is not None and self._timeline.is_waiting())
 
     def stamp_gradients(self, before: float = 0.0) -> None:
-        """Mark where the device finishes the gradients so far, unless that is marked already."""
+        """Record a device event that marks when the gradients so far are computed, unless one is already recorded."""
         if self._timeline is not None and self.last_gradient not in (None, self._ready_for):
             self._ready = self._timeline.stamp(before)
             self._ready_for = self.last_gradient
@@ -254,7 +257,7 @@ class PhaseClock:
             self._device_waits.append(DeviceWait(len(self._marks) - 1, began, self._timeline.stamp(), stack))
 
     def gradients_reduced(self) -> None:
-        """End a backward pass that has reduced its gradients as it went. Its waits count as gradient latency."""
+        """End a backward pass that reduced its gradients while it ran. Its waits count as gradient latency."""
         self.last_gradient = time.perf_counter() - self.waited
         self.stamp_gradients(before=self.waited)
         self.reduces_in_backward = True
@@ -278,7 +281,10 @@ class PhaseClock:
         self._add(phase, now if at is None else min(now, max(at, self.since)), now)
 
     def enter_after_gradients(self, phase: str) -> None:
-        """Start a phase as of the last gradient if the backward phase is still open, and otherwise now."""
+        """Start a phase.
+
+        If the backward phase is still open, backdate the start to when the last gradient was ready.
+        """
         self.stamp_gradients()
         is_open = self.phase == "backward" and self.last_gradient is not None and not self.waited
         is_stamped = self._ready is not None and self._ready.recorded >= self.since

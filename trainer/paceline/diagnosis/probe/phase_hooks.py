@@ -55,7 +55,7 @@ class PhaseHooks:
             self.watch(model, backward_begins)
 
     def watch(self, model: torch.nn.Module, backward_begins: Callable[[], None] | None = None) -> None:
-        """Time this model too, and call `backward_begins` when a backward pass reaches its output."""
+        """Add timing hooks to a model, and call `backward_begins` when a backward pass reaches its output."""
 
         def backward(_: Any) -> None:
             self._backward()
@@ -73,7 +73,10 @@ class PhaseHooks:
 
     @fail_safe("the precision")
     def read_precision(self, outputs: Sequence[Any]) -> None:
-        """Record the precision of the first graph on a device. A model may enter autocast within its forward()."""
+        """Record, once, whether the model computes in float32 on the device.
+
+        This reads the autograd graph of `outputs`, because a model may enter autocast within its forward().
+        """
         if self.clock.is_on_device and self.clock.uses_float32 is None:
             self.clock.uses_float32 = autograd.multiplies_in_float32(outputs)
 

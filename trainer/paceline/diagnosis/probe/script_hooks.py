@@ -226,7 +226,10 @@ def reduced_parameters(wrapper: DistributedDataParallel) -> dict[str, torch.nn.P
 
 
 def _only_creates_state(optimizer: Optimizer) -> bool:
-    """Return True for a step whose learning rates and gradients are all zero, as torch's get_state_dict() makes."""
+    """Return True for a step whose learning rates and gradients are all zero.
+
+    torch's get_state_dict() makes such a step to create the optimizer's state.
+    """
     if any(group.get("lr") != 0 for group in optimizer.param_groups):
         return False
     gradients = [each.grad for each in trained_parameters(optimizer) if each.grad is not None]

@@ -88,7 +88,7 @@ def _called(stack: Sequence[Site]) -> str:
 
 @lru_cache(maxsize=4096)
 def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
-    """Interpret a stack."""
+    """Return a stack's `Reading`: what the thread is doing, and which line is responsible."""
     while stack and stack[-1].module.endswith(HOOKS):
         stack = stack[:-1]  # The first Python code after a garbage collection is the hook that times it.
     if not stack:
@@ -153,7 +153,7 @@ def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
 def _split(stack: Sequence[Site]) -> tuple[Site, Sequence[Site]]:
     """Return the innermost frame of the user's code, and the frames that it calls.
 
-    Without one, return the innermost frame and the whole stack.
+    If the stack has no frame of the user's code, return the innermost frame and the whole stack.
     """
     for index in reversed(range(len(stack))):
         if stack[index].owner is Owner.USER:

@@ -45,7 +45,7 @@ log = logging.getLogger("paceline")
 
 
 class Sample(NamedTuple):
-    """One stack, which stands for `seconds`."""
+    """One sample of the training thread's stack. `seconds` is the time that the sample represents."""
 
     due: float  # When the sampler wanted it (time.perf_counter).
     taken: float

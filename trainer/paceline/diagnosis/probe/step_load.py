@@ -1,4 +1,4 @@
-"""Count how much a step is given to do: its samples, and the elements of its input tensors."""
+"""Count a step's workload: its samples, and the elements of its input tensors."""
 
 from collections.abc import Mapping
 from itertools import islice
@@ -13,7 +13,7 @@ CONTAINERS = (tuple, list, dict, Mapping)  # The check for an abstract class is 
 
 
 def first_part(batch: Any) -> Any:
-    """Return the first item of a batch's containers."""
+    """Return the first item of a batch, looking inside nested lists and tuples, and then inside a mapping."""
     while isinstance(batch, (tuple, list)) and batch:
         batch = batch[0]
     return next(iter(batch.values()), batch) if isinstance(batch, Mapping) else batch
@@ -55,7 +55,7 @@ class StepLoad:
         self._elements += elements_in(batch)
 
     def end_step(self) -> tuple[int, int]:
-        """Return the samples and the elements of the step that ends."""
+        """Return the step's counts of samples and of elements, and reset both."""
         counts = self._samples, self._elements
         self._samples = 0
         self._elements = 0

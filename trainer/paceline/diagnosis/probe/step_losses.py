@@ -128,7 +128,7 @@ class StepLosses:
         return steps
 
     def _add(self, loss: torch.Tensor | None, factor: torch.Tensor | None) -> None:
-        """Add a loss times the gradient that it is backpropagated with, which is 1 unless the script passes one."""
+        """Add a loss, multiplied by the gradient passed to backward(), which is 1 by default."""
         if loss is None or factor is None:
             self._is_unknown = True
             return

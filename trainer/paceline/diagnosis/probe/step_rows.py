@@ -88,10 +88,10 @@ class StepRow:
 
 
 class StepExporter:
-    """A receiver of a worker's measurements, which passes them to a monitoring system. This one drops them."""
+    """A base class for passing a worker's measurements to a monitoring system. Its own methods do nothing."""
 
     def export_steps(self, rows: Sequence[StepRow], reported: Sequence[ReportedStep]) -> None:
-        """Export settled steps. `reported` has the report of each row."""
+        """Export finished steps. `reported` has the `ReportedStep` of each row."""
 
     def export_values(self, values: Mapping[str, Number]) -> None:
         """Export the values that the script has reported."""

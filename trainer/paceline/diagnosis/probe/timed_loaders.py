@@ -1,4 +1,4 @@
-"""Time a script's DataLoaders, and tell training from evaluation."""
+"""Time a script's DataLoaders, and distinguish training from evaluation."""
 
 from __future__ import annotations
 

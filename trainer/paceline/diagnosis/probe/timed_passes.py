@@ -23,7 +23,10 @@ CACHE_SECONDS = 2.0  # Searching a large frozen model for a trainable parameter 
 
 
 class TimedPasses:
-    """The timer of passes. A forward phase starts when a trainable module is called with gradients enabled."""
+    """A timer of forward and backward passes.
+
+    A forward phase starts when a trainable module is called with gradients enabled.
+    """
 
     def __init__(self, probe: Probe, phase_hooks: PhaseHooks, waiting: Waiting, waits: CollectiveWaits) -> None:
         self.uses_ddp = False

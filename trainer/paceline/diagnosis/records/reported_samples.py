@@ -20,7 +20,7 @@ StackState = tuple[Phase, Activity, bool, bool]
 
 @dataclass(frozen=True, slots=True)
 class ReportedSamples:
-    """A `Samples` on the wire."""
+    """The serializable form of `Samples`, as a worker sends it."""
 
     steps: bounds.LongCount
     seconds: bounds.Seconds
@@ -68,5 +68,5 @@ def _name(text: str) -> str:
 
 @lru_cache(maxsize=10_000)
 def _shared(text: str) -> str:
-    """Return one copy of a name for all workers."""
+    """Return a printable version of a name. The result is cached, so that all workers share one copy."""
     return printable(text)

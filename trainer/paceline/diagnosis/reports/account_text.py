@@ -18,7 +18,7 @@ def lines(account: Account, steps: int, spent: GoodputStatus | None) -> list[str
 
 
 def headline(account: Account, steps: int, spent: GoodputStatus | None) -> str:
-    """Say how many steps there were since the last start, and how much of the run they cover."""
+    """Return the account's first line: the steps since the last start, their duration, and their share of the run."""
     count = min(steps, account.steps + WARM_UP_STEPS)
     text = f"{count:,} steps of {duration(account.step_seconds)}"
     if spent is not None and spent.seconds > 0:
@@ -46,7 +46,7 @@ def phase(entry: Entry, account: Account) -> str:
 
 
 def function(entry: Entry) -> str:
-    """Return an entry's function with the user's line."""
+    """Format an entry's function, followed by the line of the user's code that calls it."""
     if entry.function == "<module>" or not entry.line:
         return entry.line or entry.function
     return f"{entry.function}, from {entry.line}"

@@ -43,6 +43,9 @@ class CodeView(Answer):
 
 
 class CodeProfile(Answer):
-    """One view of all workers, or the slowest worker's and then the others'. A run without samples has none."""
+    """A run's sampled code, with one `CodeView` of all workers, or one of the slowest worker and one of the others.
+
+    A run without samples has no views.
+    """
 
     views: tuple[CodeView, ...] = Field(default=(), max_length=2)

@@ -54,7 +54,7 @@ def learning_rates(workers: Sequence[WorkerStatus]) -> str:
 
 
 def learning(workers: Sequence[WorkerStatus], formatter: Callable[[float], str] = number) -> list[tuple[str, str]]:
-    """Return the loss and the learning rate as (label, value), as far as they are known."""
+    """Return (label, value) for the loss and the learning rate, omitting any that is unknown."""
     figures = ("loss", losses(workers, formatter)), ("learning rate", learning_rates(workers))
     return [(label, value) for label, value in figures if value]
 

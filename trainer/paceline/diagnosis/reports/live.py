@@ -90,7 +90,7 @@ def _reported(facts: Facts, drawn: Drawn) -> Section | None:
 
 
 def _newest(worker: WorkerStatus) -> WorkerSteps:
-    """Extrapolate a worker's totals, as if all its steps had been like its most recent ones."""
+    """Estimate a worker's totals, assuming that all its steps were like its most recent ones."""
     steps = max(1, worker.applied + worker.rejected)
     phases = Counter({phase: seconds * steps for phase, seconds in worker.phases.items()})
     return WorkerSteps(

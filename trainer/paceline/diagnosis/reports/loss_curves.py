@@ -61,7 +61,7 @@ class LossCurves(Struct, frozen=True):
         return []
 
     def with_restarts(self, times: Iterable[float]) -> "LossCurves":
-        """Return one attempt's curves with a restart at each of these Unix times that lies within them."""
+        """Return one attempt's curves with a restart marked at each of these Unix times that is within their range."""
         more = (time - self.began for time in times if 0 < time - self.began < self.seconds)
         return msgspec.structs.replace(self, restarts=tuple(sorted({*self.restarts, *more})[-MAX_RESTARTS:]))
 

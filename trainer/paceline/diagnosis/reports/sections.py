@@ -408,7 +408,7 @@ def _together(points: Sequence[Point]) -> list[Point]:
 
 
 def across(facts: Facts) -> axes.Scale:
-    """Return the time axis."""
+    """Return the horizontal axis of the charts, which shows the run's time."""
     return axes.durations(facts.steps.seconds or 1.0, ticks=10, exact=True)
 
 

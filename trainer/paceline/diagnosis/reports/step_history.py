@@ -104,7 +104,7 @@ class StepHistory:
 
     @contextmanager
     def drawn(self) -> Iterator[Drawn]:
-        """Yield the whole history. It does not change within the context."""
+        """Yield the data of the whole history for rendering. It does not change until the context exits."""
         self._draw_pending(waits=True)
         with self._drawing:
             self._curves.seconds = self._now()

@@ -11,7 +11,7 @@ ENDING = "the script of %s has failed, but its %s kept the process alive and did
 
 
 def lasting() -> list[str]:
-    """Return the threads and processes that Python waits for after the main thread has ended."""
+    """Return the threads and processes that keep Python from exiting after the main thread has ended."""
     own = (threading.main_thread(), threading.current_thread())
     threads = [f"thread {t.name!r}" for t in threading.enumerate() if t not in own and not t.daemon]
     return threads + [f"process {p.name!r} ({p.pid})" for p in multiprocessing.active_children() if not p.daemon]

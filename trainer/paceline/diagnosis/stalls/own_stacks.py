@@ -1,4 +1,4 @@
-"""Select the stacks that a worker shows, and tell from them whether it waits for other processes."""
+"""Select the stacks that a worker reports, and determine from a stack whether it waits for other processes."""
 
 from __future__ import annotations
 

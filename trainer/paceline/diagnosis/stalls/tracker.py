@@ -64,7 +64,7 @@ class Stall:
         return (own.cause, own.workers) != (other.explanation.cause, other.explanation.workers)
 
     def headline(self) -> str:
-        """Return the explanation's sentence, bounded and printable."""
+        """Return the message that explains the stall, truncated and printable."""
         return printable(self.explanation.message, HEADLINE_LENGTH)
 
     def where(self) -> str:

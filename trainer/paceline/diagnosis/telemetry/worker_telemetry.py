@@ -36,7 +36,7 @@ class WorkerTelemetry(Probe):
     def of(
         cls, launch: ProcessSettings, after_step: Sequence[Callable[[int], None]] = (), samples_stacks: bool = False
     ) -> Self:
-        """Create the instruments for the worker that `launch` describes."""
+        """Create the telemetry of the worker that `launch` describes."""
         has_local_servers = launch.servers[0].startswith("127.0.0.1:") and not launch.spec.ring
         machine = MachineState(launch.node, launch.workers_per_node, len(launch.servers) if has_local_servers else 0)
         machine.set_up(collects_together=bool(launch.spec.workers.collect_garbage_every_steps))
@@ -62,7 +62,7 @@ class WorkerTelemetry(Probe):
             self.metrics.add(metrics.SAMPLES, count)
 
     def describe(self, device: torch.device, backend: str, node: str) -> None:
-        """Export where this worker runs."""
+        """Export the info metric with this worker's device, backend, versions and node."""
         name = devices.name(device)
         labels = (name, backend, torch.__version__, metrics.installed("paceline"), node or platform.node())
         self.metrics.set(metrics.INFO, 1, *labels, devices.uuid(device) or "")

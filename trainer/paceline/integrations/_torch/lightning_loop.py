@@ -29,7 +29,7 @@ OF_PRUNING = ("_use_lottery_ticket_hypothesis", "_parameters_to_prune", "_resamp
 
 
 def check_trainer(trainer: Any, version: str) -> None:
-    """Raise UsageError if this Lightning lacks a name that every training needs, and warn about optional ones."""
+    """Raise UsageError if this Lightning lacks a required attribute, and warn about missing optional ones."""
     if name := compat.first_missing(trainer, FOR_TRAINING):
         raise UsageError(compat.unsupported(f"Trainer.{name}", "PacelineStrategy", "lightning", version))
     for name, feature in OPTIONAL.items():
@@ -47,7 +47,7 @@ def resume_problem(trainer: Any, prunings: Iterable[Any], version: str) -> str |
 
 
 def restore_signal_handlers(trainer: Any) -> None:
-    """Remove Lightning's SIGTERM handler, which calls a collective in the middle of any other."""
+    """Remove Lightning's SIGTERM handler, because it could start a collective in the middle of another one."""
     trainer._signal_connector.teardown()
 
 
@@ -109,7 +109,9 @@ def call_hook(trainer: Any, owner: Any, hook: str, *arguments: Any) -> None:
 
 
 def repeat_lottery_reset(pruning: Any, epoch: int) -> None:
-    """Reset pruned parameters again, if a ModelPruning did so before this epoch. The caller puts their values back.
+    """Repeat the lottery ticket reset of pruned parameters, if a ModelPruning callback made one before this epoch.
+
+    The caller restores the parameters' values afterwards.
 
     On a CPU, a reset makes the parameters share memory with the callback's originals, which changes all later resets.
     """

@@ -200,8 +200,7 @@ class MeasuredJob:
         return {rank: replace(each.idle, seconds=each.idle.still_seconds) for rank, each in records.items()}
 
     def _sees_all(self, starting: Collection[int]) -> bool:
-        """Return True if every rank is measured and every running pod is connected, so that no progress can be missed.
-        """
+        """Return True if every rank is measured and every running pod is connected, so no progress is missed."""
         running = (pod for pod in range(self._launch.world_size) if str(pod) not in self.commands)
         has_all_ranks = bool(starting) or len(self._pods) == len(self.statistics.measured.workers)
         return has_all_ranks and self._warning() is None and all(self.connections[pod] for pod in running)

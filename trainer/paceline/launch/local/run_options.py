@@ -35,8 +35,7 @@ class RunOptions(BaseModel):
             raise SpecError([f"{folder / OPTIONS}: {name} is invalid; delete the file, and pass the options"]) from None
 
     def missing_from(self, given: Self) -> Self:
-        """Return the saved options that a resume should inherit: those that `given` omits and that apply to its file.
-        """
+        """Return the saved options that a resume inherits: those that `given` omits and that apply to its file."""
         # A run folder may come from anyone, so it never chooses where to write.
         names = ["checkpoint_every", "stall_timeout"]
         if scripts.is_script(given.file):

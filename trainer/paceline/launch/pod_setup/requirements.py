@@ -133,7 +133,7 @@ def _pip(python: ImagePython) -> list[str]:
 
 
 def _variables(scratch: Path) -> dict[str, str]:
-    """Return pip's environment."""
+    """Return the environment variables with which to run pip."""
     variables = {**os.environ, "TMPDIR": str(scratch), "GIT_TERMINAL_PROMPT": "0"}
     if paceline_runtime.IS_COPY:  # Otherwise pip would look for a requirement `paceline` in its index.
         paths = [os.path.join(paceline_runtime.ROOT, "metadata"), os.environ.get("PYTHONPATH")]

@@ -1,1 +1,1 @@
-"""Read a process tree, stop it, and copy its output. Local runs, pods and the wrapper of a command share these."""
+"""Read a process tree, stop it, and copy its output. Local runs, pods and the command wrapper use this package."""

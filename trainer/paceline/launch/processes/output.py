@@ -1,4 +1,4 @@
-"""Copy a process's output to the terminal, a tail and a file."""
+"""Copy a process's output to the terminal, to a log file, and to a buffer of its last bytes."""
 
 import os
 import select
@@ -95,7 +95,7 @@ class Output:
 
 
 def _shown(show: Show, lines: list[bytes]) -> Show:
-    """Show the lines, and return the function for the next ones. After an error, it does nothing."""
+    """Call `show` with the lines, and return it for the next call. If it fails, return a function that does nothing."""
     try:
         show(lines)
     except Exception as error:

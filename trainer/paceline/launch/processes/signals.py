@@ -17,7 +17,7 @@ def cannot_run(command: Sequence[str], error: OSError) -> int:
 
 
 def start_without_signals(thread: threading.Thread) -> None:
-    """Start a thread that receives no signals."""
+    """Start a thread with signals blocked, so that other threads receive them."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         thread.start()

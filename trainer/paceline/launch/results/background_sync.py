@@ -25,7 +25,7 @@ REST_FACTOR = 3  # Such passes take at most a quarter of the time.
 
 
 class Source(Protocol):
-    """The files that are stored in the background."""
+    """The interface through which `BackgroundSync` uploads a pod's files."""
 
     def store_changes(self, most_bytes: float) -> bool:
         """Upload up to `most_bytes` of changed files. Return False if the call should be repeated soon."""
@@ -34,7 +34,7 @@ class Source(Protocol):
         """Return True if the script has created or rewritten a file, as opposed to appending to its logs."""
 
     def report(self) -> None:
-        """Report how far the storage is behind. This is called during passes too."""
+        """Report how far the uploads lag behind the working directory. This is also called during an upload pass."""
 
 
 class BackgroundSync:

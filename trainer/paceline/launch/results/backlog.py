@@ -1,4 +1,4 @@
-"""Track how far the storage is behind a pod's working directory."""
+"""Track the files in a pod's working directory that are waiting to be uploaded."""
 
 import time
 from collections.abc import Collection, Mapping

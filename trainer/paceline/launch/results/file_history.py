@@ -40,8 +40,8 @@ class FileHistory:
     def confirm(self, finished: float, next_round: int) -> bool:
         """Drop the rollback data of passes that all other pods have caught up with.
 
-        Return True if any was dropped. `finished` is the latest round that all other pods have finished. A pass waits
-        twice, the second time for `next_round`.
+        Return True if any was dropped. `finished` is the latest round that all other pods have finished. Each pass must
+        be confirmed twice: once for its own round, and then for `next_round`.
         """
         count = len(self.passes)
         while len(self.passes) > 1 and self.passes[0].has_waited and self.passes[0].awaits <= finished:

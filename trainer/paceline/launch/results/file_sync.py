@@ -29,6 +29,8 @@ LEFT_OUT = "credentials and files with unprintable names are not among the resul
 class ChangedFile(NamedTuple):
     """The fields of a file's `os.stat` result that an upload needs.
 
+    Complete results would take too much memory for 100,000 files.
+
     Whole results take too much memory for 100,000 files.
     """
 

@@ -125,7 +125,7 @@ class StoredResults(PodResults):
         self._is_latest = False
 
     def begin(self, launch: ProcessSettings) -> dict[str, str]:
-        """Test the write access, restore the files, and start storing changes. Raises OSError or a PacelineError."""
+        """Test write access, restore the files, and start uploading changes. Raises OSError or a PacelineError."""
         super().begin(launch)
         try:
             archive = self._archive = PodArchive(launch, str(launch.results))

@@ -147,6 +147,6 @@ def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
 
 
 def _partial(name: str, expected: Mapping[str, int], held: Mapping[str, Counter[str]]) -> list[str]:
-    """Return the newest folder of the series `name` in a list if some pod's files are missing from it, or else []."""
+    """Return a list with the newest folder of the series `name` if it lacks some pod's files, or else an empty list."""
     last = sorted({folder for pod in expected for folder in held[pod] if series(folder)[0] == name}, key=series)[-1:]
     return [folder for folder in last if any(held[pod][folder] < count for pod, count in expected.items())]

@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 
 class State(StrEnum):
-    """The state of a pod's script when its index was written."""
+    """The state of a pod's script at the time when the pod's index was written."""
 
     RUNNING = "running"
     STOPPED = "stopped"

@@ -1,4 +1,4 @@
-"""List, find and choose among the trainings that one name has in its storage. Functions raise SpecError or OSError."""
+"""List, find and select the trainings that are stored under one name. Functions raise SpecError or OSError."""
 
 from collections.abc import Sequence
 

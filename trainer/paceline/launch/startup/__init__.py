@@ -37,7 +37,10 @@ def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _user_base(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for the user site of a pod's copy; see images/runtime/paceline_user_site.py."""
+    """Return the variables that point Python's user site to the pod's copy of Paceline.
+
+    See images/runtime/paceline_user_site.py.
+    """
     if not paceline_runtime.IS_COPY or USER_BASE in variables:
         return {}
     own = os.path.join(paceline_runtime.ROOT, "user-base")

@@ -87,7 +87,10 @@ class _LibraryFinder(_Finder):
 
 
 class _OwnPackages(MetaPathFinder):
-    """A finder of the Paceline that this file belongs to. The other packages in ROOT may be for another Python."""
+    """An import finder for the Paceline packages that this file belongs to.
+
+    It ignores the other packages in ROOT, which may be built for another Python.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         del path

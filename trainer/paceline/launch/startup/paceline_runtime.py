@@ -63,7 +63,7 @@ def own_command(module: str) -> list[str]:
 
 @lru_cache(maxsize=1)
 def index() -> dict[str, Any]:
-    """Return the description of the copy."""
+    """Return the parsed JSON index that describes the pod's copy of Paceline."""
     import json
 
     with open(INDEX) as file:
@@ -146,7 +146,7 @@ def _describe(replaced: Mapping[str, str | None], packages: Mapping[str, Any]) -
 
 
 def _say_once(line: str) -> None:
-    """Print a line, unless another process of this pod has."""
+    """Print a line to standard error, unless another process of this pod has already printed it."""
     import zlib
 
     with suppress(OSError), open(os.path.join(ROOT, f"said-{zlib.crc32(line.encode()):x}"), "x"):

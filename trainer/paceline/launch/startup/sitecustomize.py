@@ -30,7 +30,7 @@ def _install_hooks():
 
 def _run_the_hidden_one():
     # type: () -> None
-    """Run the next sitecustomize on the path, if any. Other Pacelines are skipped, because they would recurse."""
+    """Run the next sitecustomize on the path, if any. Skip other copies of Paceline's, because they would recurse."""
     here = os.path.dirname(os.path.abspath(__file__))
     paths = [path for path in sys.path if os.path.abspath(path) != here and not os.path.abspath(path).endswith(FOLDER)]
     if sys.version_info[0] == 2:

@@ -1,4 +1,4 @@
-"""Tensor subclasses without memory: the weight of a table on the servers, and rows that are on their way.
+"""Tensor subclasses without local memory: an embedding table on the servers, and rows that are being fetched.
 
 torch.compile breaks its graph at a lookup. `torch.compiler.disable` would import the compiler with this module.
 
@@ -51,25 +51,25 @@ class RemoteTable(Protocol):
     gradient: torch.Tensor | None
 
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
-        """Replace torch.nn.functional.embedding."""
+        """Look up rows, in place of torch.nn.functional.embedding."""
 
     def embedding_bag(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
-        """Replace torch.nn.functional.embedding_bag."""
+        """Look up and pool rows, in place of torch.nn.functional.embedding_bag."""
 
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
-        """Replace `weight[index]`."""
+        """Look up rows, in place of `weight[index]`."""
 
     def whole(self, writes: bool = False) -> torch.Tensor:
-        """Return the tensor that holds all rows until the next step, or raise UsageError."""
+        """Return a local tensor with all rows of the table, which is valid until the next step, or raise UsageError."""
 
     def assign(self, values: torch.Tensor) -> None:
-        """Replace the result of `whole`."""
+        """Replace the local tensor that `whole` returns with `values`."""
 
     def saved(self) -> torch.Tensor:
         """Return the tensor that takes the weight's place in a pickle or a deep copy."""
 
     def watch(self, view: torch.Tensor) -> None:
-        """Notice writes through a view of the result of `whole`."""
+        """Track writes through a view of the tensor that `whole` returns."""
 
     def refuse_replacement(self) -> None:
         """Raise the UsageError that says that the table's weight must not be replaced."""
@@ -211,7 +211,7 @@ class RemoteWeight(torch.Tensor):
 
 
 class PendingTensor(torch.Tensor):
-    """A tensor whose values `resolve` returns. It is called by every operator that uses the tensor."""
+    """A tensor whose values are computed on demand. Every operator that uses it calls `resolve` to get them."""
 
     resolve: Callable[[], torch.Tensor]
     __torch_function__ = compat.find(NO_TORCH_FUNCTION)
@@ -311,7 +311,10 @@ def sparse_parts(gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def _stays(weight: torch.Tensor, *args: Any, **kwargs: Any) -> bool:
-    """Return True if `weight.to()` need not copy. torch would for another name of the same device, such as cpu:0."""
+    """Return True if `weight.to()` with these arguments needs no copy.
+
+    torch itself would copy for another name of the same device, such as cpu:0.
+    """
     flags = [each for each in args if isinstance(each, bool)]  # These are non_blocking and copy.
     probe = torch.empty(0, 0, dtype=weight.dtype, device=weight.device).to(*args, **kwargs)
     return (probe.dtype, probe.device) == (weight.dtype, weight.device) and not kwargs.get("copy", any(flags[1:]))

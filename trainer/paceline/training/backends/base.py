@@ -54,7 +54,7 @@ class Backend(ABC):
         """Send the final state and leave the training."""
 
     def explain(self, error: BaseException) -> BaseException:
-        """Return the error to report for one that ended the script."""
+        """Return the error to report in place of `error`, which ended the script."""
         return error
 
 
@@ -94,7 +94,10 @@ class TrainingBackend(Backend, ResumeHost):
 
     @contextmanager
     def _replayed_step(self, group: int) -> Iterator[None]:
-        """Pass over a step that the lost worker had already made and reported. The caller counts it in the block."""
+        """Return a context for replaying a step that the lost worker had already made.
+
+        The caller counts the step inside.
+        """
         if self.is_exact:
             self.resume.check_replay(self.launch.ordinal)
         yield

@@ -22,7 +22,10 @@ def connect(
     total_steps: int | None,
     unmodified: UnmodifiedBackend | None = None,
 ) -> TrainingBackend:
-    """Create the backend, and join the training with the first model. It takes over from `unmodified`."""
+    """Create the backend, and join the training with the first model.
+
+    If an `unmodified` backend exists, the new one takes over its connections.
+    """
     spec = context.launch.spec
     store = unmodified.hand_over() if unmodified else None
     backend: TrainingBackend

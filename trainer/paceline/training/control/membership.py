@@ -97,8 +97,7 @@ class Membership:
         return self._training == self.world_size
 
     def total_steps(self) -> int | None:
-        """Return the sum of the step counts that the workers have declared, or None if any worker has not declared one.
-        """
+        """Return the sum of the step counts that the workers have declared, or None if any has not declared one."""
         totals = [member.total_steps or 0 for member in self.members.values()]
         return sum(totals) if all(totals) else None
 

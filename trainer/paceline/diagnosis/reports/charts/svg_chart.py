@@ -64,7 +64,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class Period:
-    """One part of a band, in the unit of its axis. `part` selects its CSS class, and `title` is its tooltip."""
+    """One segment of a timeline band, in the unit of its axis. `part` selects its CSS class. `title` is its tooltip."""
 
     start: float
     end: float
@@ -114,7 +114,10 @@ def lines(
 def band(
     caption: str, across: Scale, periods: Sequence[Period], marks: Mapping[int, float], legend: Mapping[str, str]
 ) -> Chart:
-    """Return one row of periods, later ones on top. Each of the `marks` links to the incident with its number."""
+    """Return a timeline chart with one row of periods, where later ones are drawn on top.
+
+    Each of the `marks` links to the incident with its number.
+    """
     elements = []
     for period in periods:
         left, right = (across.place(time) * WIDTH for time in (period.start, period.end))
@@ -228,7 +231,7 @@ class _Frame:
         return f'<polygon class="band {line.style}" points="{self._points([*upper, *lower])}"/>'
 
     def stops(self, curves: Sequence[Line], formatter: Formatter) -> Iterator[str]:
-        """Yield columns whose tooltips show the values within them."""
+        """Yield SVG rectangles that divide the chart into columns, each with a tooltip of the curves' values there."""
         seconds = (self.across.high - self.across.low) / STOPS
         for stop in range(STOPS):
             begin = self.across.low + stop * seconds

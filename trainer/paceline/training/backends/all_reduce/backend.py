@@ -151,7 +151,7 @@ class AllReduceBackend(RingBackend):
         self._member.resume_after(self._checkpoints.step)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
-        """Give all workers the same weights, and average this model's gradients from now on."""
+        """Add a model and its optimizer: give all workers the same weights, and average gradients from now on."""
         del total_steps
         if any(group.optimizer is optimizer for group in self._groups):
             raise UsageError(ALREADY_DISTRIBUTED)
@@ -199,7 +199,7 @@ class AllReduceBackend(RingBackend):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without reducing them."""
+        """Return a context in which gradients accumulate without being reduced."""
         self._pause(True)
         try:
             yield
@@ -208,7 +208,7 @@ class AllReduceBackend(RingBackend):
 
     @contextmanager
     def dry_run(self) -> Iterator[DryRun]:
-        """Reduce no gradients and make no steps."""
+        """Return a context in which no gradients are reduced and no steps are made."""
         self._in_dry_run = True
         self._pause(True)
         try:

@@ -27,7 +27,7 @@ DenseBucket = ReductionBucket | InPlaceBucket | ViewBucket
 
 @dataclass(frozen=True)
 class BucketPolicy:
-    """The settings that decide on the buckets."""
+    """The settings that determine how gradients are divided into buckets and how each bucket is reduced."""
 
     max_bytes: int | None = None  # None chooses by the model's size.
     streamed_bytes: int | None = None  # The smallest gradient that is streamed; None if none is.
@@ -35,7 +35,7 @@ class BucketPolicy:
 
     @classmethod
     def of(cls, gradients: Gradients, workers: int) -> "BucketPolicy":
-        """Return the policy for a ring that has this many workers when none is missing."""
+        """Return the policy for a ring whose full size is `workers`."""
         max_bytes = None if gradients.bucket_mib is None else gradients.bucket_bytes
         if workers == 1:
             return cls(max_bytes)
@@ -43,7 +43,10 @@ class BucketPolicy:
         return cls(max_bytes, streamed_bytes, gradients.encoding)
 
     def buckets(self, parameters: Sequence[torch.Tensor], workers: int, keeps: bool) -> list[DenseBucket]:
-        """Return the buckets in the order in which they are sent. With `keeps`, their reductions can be repeated."""
+        """Return the buckets in the order in which they are sent.
+
+        If `keeps` is True, their reductions can be repeated in a rebuilt ring.
+        """
         return [self._bucket(each, workers, keeps) for each in self._fill(parameters)]
 
     def sent_bytes(self, parameter: torch.Tensor) -> int:

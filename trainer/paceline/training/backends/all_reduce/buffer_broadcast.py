@@ -147,7 +147,7 @@ class Buffers:
         return [t for p in self._slots if p.nbytes <= SMALL_BYTES and (t := p.tensor()) is not None]
 
     def take_copy(self) -> None:
-        """Copy the small buffers at a batch request."""
+        """Save a copy of the small buffers. This is called when the script requests a batch."""
         if self._copy:
             self._copy.pack()
             self._copy_after = self._completed
@@ -180,7 +180,7 @@ class Buffers:
         return None
 
     def take(self) -> None:
-        """Apply the result that another worker provided, if it is for the current broadcast."""
+        """Apply the buffers received from another worker in a rebuild, if they belong to the current broadcast."""
         if self._small and self._received is not None and self.exchanges == self._reached:
             self._small.flat.copy_(self._received)
             self._small.unpack()
@@ -249,7 +249,10 @@ class Buffers:
         self._counts = None
 
     def _search(self) -> None:
-        """Look for new buffers, and include them once all workers have the same. If the ring breaks, try next time."""
+        """Look for buffers that the model has gained or lost, and adopt the new set once all workers have the same one.
+
+        If the ring breaks, try again next time.
+        """
         known = {(p.name, p.key): p for p in self._slots}
         found = [known.get((p.name, p.key), p) for p in _slots(self._model)]
         layout = repr([(p.name, tuple(p.like.shape), p.like.dtype) for p in found])

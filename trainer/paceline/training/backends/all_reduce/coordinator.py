@@ -256,7 +256,7 @@ class Coordinator(ServerShell):
                 self.membership.leave(worker, 0)
 
     def newly_lost(self) -> list[int]:
-        """Declare workers lost: sooner if a ring is being formed and needs them."""
+        """Declare overdue workers lost and return them. The timeout is shorter if a ring that is forming needs them."""
         waited_for = self.regrouping.waits_for() if self.knobs.minimum is not None else set[int]()
         forming = self.regrouping.members() if self.store.keys.awaited("generation-") else set[int]()
         # Terminating workers are excluded, because the others may be about to exit too.

@@ -73,7 +73,7 @@ class CoordinatorCheckpoints(CheckpointController):
             store.keys.set(folder_probe.KEY, resume_point.probe.encode())
 
     def restore(self, entry: StepAnswered) -> None:
-        """Restore one of a worker's last requests to the lost coordinator, and the answer that it got.
+        """Restore an answer that a worker got from the lost coordinator after one of its last steps.
 
         Other workers may still be waiting for the same answer. A checkpoint that was in progress is skipped.
         """

@@ -25,7 +25,7 @@ class Progress(NamedTuple):
 
 
 class RingDiagnosis:
-    """The coordinator's diagnostic connections to all workers.
+    """The coordinator's search for the worker that broke the ring, with a diagnostic connection to each worker.
 
     When the first worker reports a broken ring, the others are asked whether they are waiting too. A worker that
     neither reports nor waits is the culprit. `verdict` names it once it is known.

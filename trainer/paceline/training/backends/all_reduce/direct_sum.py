@@ -72,7 +72,10 @@ class PeerLine:
         return self._begun
 
     def receive(self, buffer: Any, sent: int) -> None:
-        """Fill a buffer while sending up to an offset. Both must overlap, because the peer may do the same."""
+        """Receive into `buffer` while sending the queued data up to the offset `sent`.
+
+        The two must overlap, because the peer may be doing the same.
+        """
         filled = 0
         deadline = time.monotonic() + self._seconds
         while self._sent < sent:
@@ -116,7 +119,7 @@ class Star:
         return DirectSum(self, tensor)
 
     def room_like(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return a receive buffer like this tensor. All calls share the memory."""
+        """Return a receive buffer with this tensor's shape and dtype. All calls share the same memory."""
         if len(self._room) < tensor.nbytes:
             self._room = torch.empty(tensor.nbytes, dtype=torch.uint8, device="cpu")
         return self._room[: tensor.nbytes].view(tensor.dtype).view(tensor.shape)

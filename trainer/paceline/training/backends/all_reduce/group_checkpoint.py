@@ -34,7 +34,10 @@ def share(
     number: int,
     frozen: FrozenFiles,
 ) -> Part:
-    """Copy this worker's share of a group. Raises UsageError if the model has changed since it was distributed."""
+    """Copy this worker's part of an optimizer group for a checkpoint.
+
+    Raises UsageError if the model has changed since it was distributed.
+    """
     group = groups[number]
     signature = signatures[number]
     first = launch.ordinal == 0

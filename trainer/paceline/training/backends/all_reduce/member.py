@@ -136,7 +136,7 @@ class RingMember:
         return weight_checksum.due(self.number, self._total, was_rebuilt=self.store.generation > 0)
 
     def ends_uncompared(self) -> bool:
-        """Return True if the weights of the last step have not been compared yet."""
+        """Return True if the workers' weights were not compared after the last step."""
         return self.number > 0 and not self.weights_due()
 
     def report_checksums(self, group: int, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
@@ -148,7 +148,7 @@ class RingMember:
         )
 
     def save(self, models: Mapping[int, torch.nn.Module]) -> None:
-        """Write the final weights of these models. The keys number their files."""
+        """Write the final weights of these models. Each model's key is the number of its file."""
         if not (self.launch.output or self.launch.weights):
             return
         for index, model in models.items():
@@ -211,7 +211,7 @@ class RingMember:
         return None
 
     def _waits(self) -> bool:
-        """Return True while this worker waits for the others."""
+        """Return True while this worker is waiting for the other workers."""
         return self.waiting.active
 
     def _waits_in(self) -> int:

@@ -31,7 +31,7 @@ def listen(host: str | None, workers: int) -> socket.socket | None:
 
 
 def offer(listener: socket.socket) -> tuple[str, bytes]:
-    """Return the address to publish for a listener, and the random token in it, which authenticates peers."""
+    """Return the address to publish for a listener, and the random token in it that peers must send."""
     token = secrets.token_bytes(TOKEN_BYTES)
     host, port = listener.getsockname()[:2]
     return f"{host} {port} {token.hex()}", token
@@ -111,7 +111,7 @@ def as_bytes(tensor: torch.Tensor) -> Any:
 
 
 def broken(why: object) -> RuntimeError:
-    """Return the error for a lost connection, in the words that gloo uses."""
+    """Return the error for a lost connection, worded like gloo's."""
     if isinstance(why, OSError):  # Its text may mention a timeout, which would be taken for a slow worker.
         why = "the worker did not connect" if why.errno is None else errno.errorcode.get(why.errno, why.errno)
     return RuntimeError(f"a direct sum: Connection closed by peer: {why}")

@@ -81,7 +81,7 @@ class RingGroup:
         self.stream = stream
 
     def refuse(self, error: PacelineError | None) -> None:
-        """Make every collective raise `error`, or work again if it is None."""
+        """Make every collective raise `error`. Passing None makes collectives work again."""
         self._refusal = error
 
     @property
@@ -181,7 +181,7 @@ class RingGroup:
 
 
 class GroupMaker:
-    """The creator of torch's process groups, one generation after another.
+    """A factory for torch's process groups, which creates new ones for each generation of the ring.
 
     If a worker dies while connecting, gloo waits for five times the timeout and cannot be woken. Workers that have just
     met therefore get a shorter timeout for connecting, and `limit` afterwards.
@@ -206,7 +206,7 @@ class GroupMaker:
         self._accelerator_groups: list[Any] = []  # Those that are not registered, which torch does not shut down.
 
     def start_generation(self, generation: int, members: Sequence[int]) -> None:
-        """Make the next groups for this generation of the ring."""
+        """Set the ring generation and the members for which the next groups are created."""
         self.generation = generation
         self.members = sorted(members)
 

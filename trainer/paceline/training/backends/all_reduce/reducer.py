@@ -57,7 +57,7 @@ CAPTURED_EARLY = (
 
 
 class Waits(Protocol):
-    """The receiver of timing events: when gradients are ready, and while this worker waits for the others."""
+    """A listener for when gradients are ready, and when this worker starts and stops waiting for the others."""
 
     gradient_ready: Callable[[torch.Tensor], None]
 
@@ -188,7 +188,7 @@ class Reducer:
         self._pending = False
 
     def keep(self) -> None:
-        """Start keeping the mean gradients of each last reduction, so that a worker that missed it can get them."""
+        """Start keeping the mean gradients of the latest reduction, so that a worker that missed it can get them."""
         self._keeps = True
         self._plan()
 
@@ -367,7 +367,7 @@ class Reducer:
         return ready
 
     def _collect(self, bucket: ViewBucket) -> None:
-        """Free the memory of a complete bucket's gradients, although it cannot be sent yet."""
+        """Move a complete bucket's gradients into its buffer to free their memory, before it can be sent."""
         try:
             with torch.no_grad():
                 bucket.collect()

@@ -118,7 +118,7 @@ class ReductionBucket(GradientBucket):
         self.means = self._other = None
 
     def _begin(self) -> _Buffer:
-        """Note the current gradients, and return a buffer that does not hold the kept means."""
+        """Record the current gradients, and return a buffer other than the one that holds the previous means."""
         if self.means is self._buffer.flat:
             self._buffer, self._other = self._other or _Buffer(self.parameters), self._buffer
         self._gradients = [p.grad for p in self.parameters]
@@ -147,7 +147,7 @@ class ReductionBucket(GradientBucket):
             self._buffer.common.fill_(self.common)
 
     def _check_own(self, gradients: Sequence[torch.Tensor | None]) -> None:
-        """Keep the norms of the local gradients, unless the means are finite."""
+        """Record the norms of the local gradients if the means may not be finite, to find the parameter at fault."""
         self._own_norms = () if is_certainly_finite(self._buffer.flat) or not self.adds else norms_by_index(gradients)
 
     def drain(self) -> None:
@@ -159,7 +159,7 @@ class ReductionBucket(GradientBucket):
                 work.wait()
 
     def take(self, means: torch.Tensor) -> None:
-        """Use another worker's means instead of reducing."""
+        """Use the mean gradients received from another worker, instead of running the reduction."""
         self._gradients = [p.grad for p in self.parameters]
         self._buffer.flat.copy_(means)
         self._divisor = 1

@@ -129,7 +129,7 @@ class RingOptimizer:
 
     @property
     def hides_gradients(self) -> bool:
-        """Return True during a step whose gradients are hidden."""
+        """Return True during a step whose gradients are hidden from the optimizer, so that it changes nothing."""
         return self._hidden is not None
 
     @property

@@ -51,7 +51,7 @@ def _is_below_two(piece: Any) -> bool:
 
 
 class Rounds:
-    """One worker's rounds in a ring of at least two."""
+    """A generator of one worker's rounds of a ring all-reduce. The ring must have at least two workers."""
 
     def __init__(self, rank: int, workers: int) -> None:
         self._rank = rank

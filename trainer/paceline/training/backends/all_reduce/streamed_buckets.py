@@ -66,7 +66,7 @@ class InPlaceBucket(GradientBucket):
         self._work = group.mean([*self._summands, Summand(self._presence, self._presence)], self.world_size)
 
     def write(self) -> list[int]:
-        """Give the copied gradients their means, and return the parameters that have none on any worker."""
+        """Write back the means of copied gradients, and return the indices of parameters with no gradient anywhere."""
         self._own_norms = _not_finite(self._summands)
         nowhere = []
         for index, mean in self._copies.items():
@@ -90,5 +90,5 @@ def _is_flat(gradient: torch.Tensor | None, dtype: torch.dtype) -> bool:
 
 
 def _not_finite(summands: Sequence[Summand]) -> list[tuple[int, float]]:
-    """Return an infinite norm, with its index, for each local gradient that was not finite."""
+    """Return (index, infinity) for each local gradient that was not finite."""
     return [(index, torch.inf) for index, summand in enumerate(summands) if not summand.is_finite()]

@@ -87,7 +87,10 @@ class ViewBucket(GradientBucket):
             self._presence = Readback(self._flat[self._offsets[-1] :])
 
     def write(self) -> list[int]:
-        """Give the remaining gradients their means, and return the parameters that have none on any worker."""
+        """Write the means into the gradients that are not views of the buffer.
+
+        Return the indices of the parameters that have no gradient on any worker.
+        """
         if self._outside:
             outside: list[Any] = [self.parameters[i].grad for i in self._outside]
             copy_each(outside, [self._view(i) for i in self._outside])

@@ -89,7 +89,7 @@ class WholeState:
         return [*group_checkpoint.untrained(self._groups[number].model, self._signatures[number]).values()]
 
     def checkpoint_due(self) -> list[Part | str]:
-        """Copy and return this worker's share of every group."""
+        """Copy this worker's part of every optimizer group for a checkpoint, and return the copies."""
         self._follow_structure()
         self._copies.clear()
         for number in range(len(self._groups)):
@@ -101,7 +101,10 @@ class WholeState:
         return self._copies
 
     def take_parts(self, with_changes: bool) -> list[Part | str]:
-        """Return the copies, with or without what the script has changed since the step."""
+        """Return the copied checkpoint parts.
+
+        If `with_changes` is True, include the script's changes since the step.
+        """
         if self._follow_structure():  # The snapshot has the structure from after the step.
             self.checkpoint_due()
         if not with_changes:
@@ -126,7 +129,10 @@ class WholeState:
         return [each.shape for each in tensors], checksums(tensors).tolist()
 
     def _follow_structure(self) -> bool:
-        """Accept the changes to the model that its framework restores, such as pruning. Return True for new ones."""
+        """Update the signatures after structural changes that the framework can restore, such as pruning.
+
+        Return True if any signature changed.
+        """
         if self._framework is None or not self._framework.restores_structure():
             return False
         before = self._signatures

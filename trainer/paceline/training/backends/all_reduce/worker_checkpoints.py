@@ -31,7 +31,10 @@ class TrainedState(Protocol):
     """The models and optimizers that a worker saves."""
 
     def checkpoint_due(self) -> Sequence[Writable | str]:
-        """Return the parts that are taken at the end of a checkpoint's step. More steps may use the same batch."""
+        """Copy and return this worker's checkpoint parts at the end of a step.
+
+        More steps may follow on the same batch.
+        """
 
     def take_parts(self, with_changes: bool) -> Sequence[Writable | str]:
         """Return a copy of this worker's share of each group, or why there is none, when the snapshot is captured."""
@@ -118,7 +121,7 @@ class WorkerCheckpoints:
 
     @contextmanager
     def reading(self, number: int) -> Iterator[ProgressReporter]:
-        """Report the progress of this worker's share of a group's restore, and then wait for the others' shares."""
+        """Yield a progress reporter for reading this worker's part of a checkpoint, and then wait for the others."""
         progress = ProgressReporter(self.step, self._store.saved, is_restore=True)
         yield progress
         progress.finish()
@@ -142,7 +145,7 @@ class WorkerCheckpoints:
                     extras.load(state)
 
     def restore_again(self) -> None:
-        """Undo what the script did to the model on its way to the saved data position."""
+        """Undo the changes that the script made to the model while it skipped to the saved data position."""
         if self.restored is not None:
             self._state.restore_again(self.restored)
 
@@ -192,7 +195,10 @@ class WorkerCheckpoints:
             self._writer.close()
 
     def _stream(self, parts: Sequence[Writable | str]) -> None:
-        """Wait for frozen weights that have no copy, but not until the other workers' next collective times out."""
+        """Wait for the frozen weights that are written without a copy.
+
+        The wait ends before the other workers' next collective would time out.
+        """
         if self._writer is not None:
             timeout = None if self._last else min(STREAM_SECONDS, self._launch.step_limit / 2)
             self._writer.stream(parts, timeout, self._spare_bytes)

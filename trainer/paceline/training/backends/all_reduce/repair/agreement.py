@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Content(StrEnum):
-    """The data of one optimizer group that a worker can send to another."""
+    """A kind of data that one worker can send to another in a rebuilt ring, for one optimizer group."""
 
     MODEL = "model"  # With the optimizer's state.
     BUFFERS = "buffers"  # The small buffers of the last broadcast.
@@ -43,7 +43,7 @@ class Resharding:
 
 @dataclass(frozen=True)
 class Position:
-    """One worker's progress. Lists have one entry per optimizer group."""
+    """One worker's progress when the ring broke. Each list has one entry per optimizer group."""
 
     updates: list[int]  # Optimizer steps.
     passes: list[int]  # Completed reductions.
@@ -57,7 +57,7 @@ class Position:
 
 @dataclass(frozen=True)
 class Handover:
-    """One transfer between two workers."""
+    """One transfer of state from one worker to another in a rebuilt ring."""
 
     what: Content
     source: int
@@ -65,7 +65,10 @@ class Handover:
 
 
 class Agreement:
-    """The conclusions that every worker draws from all positions. A replacement has no position."""
+    """The plan for continuing after a ring broke, which every worker computes from all workers' `Position`s.
+
+    A replacement worker has no position.
+    """
 
     def __init__(self, members: Mapping[int, Position | None]) -> None:
         self._known = {worker: position for worker, position in sorted(members.items()) if position is not None}
@@ -147,7 +150,11 @@ class Agreement:
         return (not shares.lost and shares.members == here) or shares.perhaps == self.divided_between() == here
 
     def handovers(self, group: int) -> list[Handover]:
-        """Return the transfers in order: everything for a replacement, and for others what they did not complete."""
+        """Return the state transfers for an optimizer group, in order.
+
+        A replacement receives everything, and other workers receive the results of the operations that they did not
+        complete.
+        """
         model = self._first(lambda position: position.updates[group] == self.updates(group))
         buffers = self._first(lambda position: position.exchanges[group] == self.exchanges(group))
         means = self._holder(group)
@@ -177,7 +184,7 @@ class Agreement:
         return "some workers are more than a step behind" if behind < -1 else None
 
     def _holder(self, group: int) -> int | None:
-        """Return a worker that has the means of the last reduction, or None."""
+        """Return a worker that has the mean gradients of the last reduction, or None."""
         reached = self.passes(group)
         return next(
             (w for w, position in self._known.items() if position.passes[group] == reached and position.holds[group]),

@@ -16,7 +16,10 @@ from paceline_core.errors import PeerLost
 
 
 class DataShares:
-    """One worker's view of the sharding, which is the same on all. Steps are identified by reduction counts."""
+    """One worker's record of how the data is divided among the workers, which is the same on all of them.
+
+    Steps are identified by their reduction counts.
+    """
 
     def __init__(self, data_sets: DataSets, own: int, world_size: int) -> None:
         self._data_sets = data_sets
@@ -50,7 +53,7 @@ class DataShares:
         return self.take_effect(passes)
 
     def take_effect(self, passes: int) -> bool:
-        """Reshard before the next batch if that is due, and return True if it was."""
+        """Reshard the data before the next batch if that is due, and return True in that case."""
         iteration = self._data_sets.open()
         due = self._next is not None and passes >= self._next.after
         if self._next is not None and due:

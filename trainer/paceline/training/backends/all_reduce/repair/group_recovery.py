@@ -108,7 +108,7 @@ class GroupRecovery:
         return None
 
     def obstacle_to_replacement(self) -> str | None:
-        """Return the reason why a replacement could not start at the last batch request, or None."""
+        """Return the reason why a replacement could not start at the last batch request, or None if it could."""
         if self._stepped:
             return "a step was made after the batch was requested"
         if any(watcher.has_changed() for watcher in self._at_request):

@@ -50,7 +50,7 @@ log = logging.getLogger("paceline")
 
 
 class RingRecovery:
-    """One worker's part in rebuilding its ring. `joins` is True in a replacement."""
+    """One worker's logic for rebuilding its ring after a worker is lost. `joins` is True in a replacement."""
 
     def __init__(
         self,
@@ -145,7 +145,7 @@ class RingRecovery:
 
     @contextmanager
     def _joining_again(self, group: int) -> Iterator[None]:
-        """Join again if the ring breaks while a replacement receives this optimizer group."""
+        """Return a context that rejoins the ring if it breaks while this replacement receives an optimizer group."""
         try:
             yield
         except (RuntimeError, RingMadeAnew) as error:
@@ -167,7 +167,10 @@ class RingRecovery:
         return self._maker.members[0] == self._launch.ordinal
 
     def takes_over(self, group: int) -> bool:
-        """Return True if this process receives the group from others, and False if all workers create it together."""
+        """Return True if this process receives the optimizer group's state from other workers, as a replacement does.
+
+        Return False if all workers create the group together.
+        """
         return self._agreement is not None and group < self._agreement.groups
 
     def batch_requested(self) -> None:
@@ -338,7 +341,7 @@ class RingRecovery:
             dist.destroy_process_group()
 
     def _meet_as_replacement(self) -> Agreement:
-        """Meet the workers that have the weights."""
+        """Join the rendezvous as a replacement, and return the `Agreement` with the workers that have the weights."""
         self._agreement = self._agree(None)
         if resharding := self._agreement.resharding():
             self._shares.joins(resharding)
@@ -386,7 +389,7 @@ class RingRecovery:
             self.socket_queues.add(stream.descriptors())
 
     def _hand_over(self, number: int, agreement: Agreement) -> None:
-        """Send and receive what the workers lack of one optimizer group.
+        """Exchange the state that workers are missing for one optimizer group.
 
         Raises PeerLost if the data does not fit the group, or if this worker is ahead of those that it joins.
         """

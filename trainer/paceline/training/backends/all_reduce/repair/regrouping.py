@@ -27,13 +27,13 @@ Joined = Callable[[int], None]
 
 
 class DataProgress(Message, frozen=True):
-    """The part of a worker's `Shares` that the coordinator reads."""
+    """The fields of a worker's `Shares`, its progress in the data, that the coordinator reads."""
 
     divides: bool = False  # Its data can be redistributed.
 
 
 class Progress(Message, frozen=True):
-    """The part of a worker's `Position` that the coordinator reads."""
+    """The fields of a worker's `Position`, its progress in the training, that the coordinator reads."""
 
     updates: list[int]
     shares: DataProgress | None = None
@@ -189,7 +189,7 @@ class Regrouping:
             return NewRing(meeting.generation, positions, meeting.without, other)
 
     def waits_for(self) -> set[int]:
-        """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
+        """Return the workers missing from the rendezvous. The set is empty if the others' data cannot be resharded."""
         with self._membership.changed:
             arrived = self._meeting.arrivals
             if self._meeting.is_complete or not all(member.divides for member in arrived.values() if not member.is_new):
@@ -249,7 +249,7 @@ class Regrouping:
                 self._membership.changed.notify_all()
 
     def has_replacement(self) -> bool:
-        """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
+        """Return True if a replacement is waiting to join, so that the other workers should rebuild the ring."""
         with self._membership.changed:
             # If one has left, the others are about to finish too.
             if self._meeting.is_complete or self._membership.left:

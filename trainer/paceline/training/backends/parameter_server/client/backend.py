@@ -66,7 +66,7 @@ class ParameterServerBackend(ServerSession[Exchange]):
                 group.prefetch(own)
 
     def optimizer_state(self, exchange: Exchange) -> ParameterStates | None:
-        """Return an optimizer's state for the script, which lacks that of tables."""
+        """Return an optimizer's state for the script, without the state of embedding tables on the servers."""
         if exchange.tables and ROW_OPTIMIZERS[exchange.group.signature.optimizer].state:
             self._warn_once(NO_TABLE_STATE)
         return exchange.fetch_optimizer_state()

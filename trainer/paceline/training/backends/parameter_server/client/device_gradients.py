@@ -38,7 +38,7 @@ class DeviceGradients:
 
     @property
     def transfers(self) -> Sequence[Any]:
-        """Return the events after which all results of `on_host` so far are readable."""
+        """Return the device events to wait for before reading the copies that `on_host` has returned so far."""
         return tuple(self._events.values())
 
     def on_host(self, index: int) -> torch.Tensor | None:
@@ -52,7 +52,7 @@ class DeviceGradients:
         return self._buffers[index]
 
     def remember(self, indices: Iterable[int]) -> bool:
-        """Take the missing fingerprints of these gradients. Returns False if none is on a device."""
+        """Compute a fingerprint for each of these gradients that has none yet. Return False if none is on a device."""
         is_on_device = False
         for index in indices:
             if index not in self._fingerprints and (gradient := self._gradient(index)) is not None:

@@ -199,7 +199,7 @@ class Exchange:
         return last
 
     def push(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> PendingPush:
-        """Start a push. The gradients' memory must stay untouched until `take` returns."""
+        """Start pushing the gradients to the servers. Their memory must not change until `take` returns."""
         if self.number and weight_checksum.due(self.number, None):
             self.untrained.find_missed()
         # All of these are started before any is read, so that the host waits for a device once.
@@ -451,7 +451,7 @@ class Exchange:
                     self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, pieces, self._targets.transfers)
 
     def _push_changed_rows(self, changes: Mapping[int, Ids | None]) -> None:
-        """Send the script's changes to tables."""
+        """Send the embedding rows that the script has changed to the servers."""
         for ordinal, connection in enumerate(self._connections.first_lanes):
             for number, pieces in enumerate(self.tables.changed_rows(changes, ordinal) if self.tables else ()):
                 connection.push(self._header(FrameKind.CHANGED_ROWS, bucket=number), pieces)
@@ -495,7 +495,7 @@ class Exchange:
         return self._connections.commit(header, payload, untrained, self._state.pack, rows)
 
     def _find_slowest_server(self, found: Sequence[PushAnswer]) -> None:
-        """Record which server took the longest for its update and this step's pulls, and how long."""
+        """Record which server spent the most time on this step's update and row pulls, and how long it took."""
         lanes = len(found) // len(self._connections.first_lanes)  # The answers are ordered by server.
         seconds = [
             answer.outcome.update_seconds + (self.tables.server_seconds[index // lanes] if self.tables else 0.0)

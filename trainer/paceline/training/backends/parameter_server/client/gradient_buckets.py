@@ -130,7 +130,7 @@ class GradientBuckets:
         self._is_paused = is_paused
 
     def set_replaying(self, is_replaying: bool) -> None:
-        """Start or stop a stretch of steps that do not count."""
+        """Set whether steps are being replayed. The gradients of replayed steps do not count."""
         self.is_replaying = is_replaying
 
     def finish(self, was_unscaled: bool = False) -> Finished:

@@ -25,7 +25,10 @@ PIECE_BYTES = 16 << 20  # A whole table travels in pieces of this size.
 
 @dataclass
 class PullJob:
-    """A PULL for one server. Its connection receives the rows into `targets`, and sets `answer`."""
+    """A request to one server for embedding rows.
+
+    Its connection receives the rows into `targets`, and sets `answer`.
+    """
 
     version: int
     payload: list[memoryview]
@@ -72,7 +75,10 @@ class Pull:
 
 
 class RowLayout:
-    """The conversion of an optimizer's rows to each server's frames. Tables are numbered as in the signature."""
+    """A converter between an optimizer's embedding rows and each server's frames.
+
+    Tables are numbered as in the signature.
+    """
 
     def __init__(self, signature: Signature, servers: int) -> None:
         self._servers = servers
@@ -85,7 +91,7 @@ class RowLayout:
         self._no_rows = [Rows(numpy.empty(0, numpy.int64), self._empty(number, 0)) for number in range(len(self.banks))]
 
     def bank_of(self, table: int) -> int:
-        """Return the number of a table's bank."""
+        """Return the index of the bank, a group of tables with the same width and dtype, that holds this table."""
         return self._places[table][0]
 
     def keys(self, bank: int, ids: Sequence[tuple[int, Ids]]) -> Ids:
@@ -94,7 +100,7 @@ class RowLayout:
         return self.banks[bank].keys(rows, self._servers)
 
     def piece_rows(self, table: int) -> int:
-        """Return the rows in one piece of a whole table."""
+        """Return how many rows go into each chunk when a whole table is transferred."""
         return max(1, PIECE_BYTES // self.banks[self.bank_of(table)].row_bytes)
 
     def pull(self, wanted: Mapping[int, Ids], version: int, sources: Sequence[RowSource]) -> Pull:
@@ -129,7 +135,10 @@ class RowLayout:
     def assignments(
         self, table: int, values: torch.Tensor, ordinal: int, only: Ids | None = None
     ) -> Iterator[list[memoryview]]:
-        """Yield the payloads that give one server its rows of a whole table, or those among the ascending `only`."""
+        """Yield the payloads that assign a table's rows to the server `ordinal`.
+
+        If `only` is given, include only those rows. It must be in ascending order.
+        """
         bank = self.bank_of(table)
         count = self.piece_rows(table)
         total = len(values if only is None else only)

@@ -144,7 +144,7 @@ class ServerSession(TrainingBackend, Generic[E]):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Send no gradients before the step."""
+        """Return a context in which no gradients are sent before the step."""
         for exchange in self.exchanges:
             exchange.gradients.pause(True)
         try:
@@ -155,7 +155,7 @@ class ServerSession(TrainingBackend, Generic[E]):
 
     @contextmanager
     def dry_run(self) -> Iterator[DryRun]:
-        """Send no gradients and make no steps."""
+        """Return a context in which no gradients are sent and no steps are made."""
         previous = [exchange.gradients.is_replaying for exchange in self.exchanges]
         for exchange in self.exchanges:
             exchange.gradients.set_replaying(True)
