@@ -35,7 +35,7 @@ def sockets() -> set[tuple[int, str]]:
 
 
 class Ends(NamedTuple):
-    """The addresses of a TCP socket."""
+    """The local and remote addresses of a TCP socket."""
 
     here: str
     there: str | None  # None for a listener.
@@ -53,7 +53,7 @@ def connections_since(before: set[tuple[int, str]]) -> dict[int, Ends]:
 
 
 class SocketQueues:
-    """The connections of a ring. `sending` is the share of recent waits during which they were sending.
+    """A monitor of the send queues of a ring's sockets. `sending` is the share of recent waits spent sending.
 
     The `socket-queues` thread samples them. The training thread changes the set, and it or the `diagnosis` thread may
     shut them down.

@@ -93,7 +93,7 @@ class TensorWatcher:
         return self.start_comparison()()
 
     def start_comparison(self) -> Callable[[], Changed]:
-        """Return a function that returns `changes()`. Only that function waits for a device."""
+        """Start looking for changes, and return a function that waits for the device and returns `changes()`."""
         tensors = self._current()
         differences = [True] if self._copies else self._differences(tensors)
         if any(difference is True for difference in differences):

@@ -34,14 +34,14 @@ Tensors = Mapping[str, torch.Tensor]
 
 
 class Fingerprint(NamedTuple):
-    """A value that changes with any bit of a file."""
+    """A hash of a frozen-weights file's header and tensors, which changes if any bit of the file does."""
 
     header: object
     sums: dict[str, list[int]]
 
 
 class Stored(NamedTuple):
-    """The newest copy of a file, and the fingerprint of its tensors."""
+    """The location of the newest stored copy of a frozen-weights file, and the fingerprint of its tensors."""
 
     fingerprint: Fingerprint
     location: CheckpointLocation
@@ -50,7 +50,7 @@ class Stored(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class FrozenFile:
-    """The tensors of one file, by their keys in it."""
+    """The tensors of one frozen-weights file, by their keys in that file."""
 
     name: str
     tensors: Tensors
@@ -68,7 +68,7 @@ class FrozenFile:
 
 @dataclass
 class FrozenPart:
-    """One file of a checkpoint in progress."""
+    """One frozen-weights file of a checkpoint in progress."""
 
     name: str
     tensors: Tensors
@@ -128,13 +128,16 @@ class FrozenFiles:
         self._initial: set[tuple[str, int]] = set()  # The checksums of the tensors that may be streamed.
 
     def watch(self, files: Sequence[FrozenFile]) -> None:
-        """Record a model's values before it trains, to tell constant weights from those of a moving average."""
+        """Record checksums of large frozen weights before training, to tell constant weights from a moving average."""
         if sum(tensor.nbytes for file in files for tensor in file.tensors.values()) > COPIED_BYTES:
             with suppress(TypeError, RuntimeError):  # A tensor that cannot be read fails the save, not the training.
                 self._initial.update(*(file.checksums() for file in files))
 
     def take(self, file: FrozenFile, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
-        """Return a file's part in a checkpoint. Its tensors are copied unless they can be linked or streamed."""
+        """Return the `FrozenPart` that saves a file in a checkpoint.
+
+        The tensors are copied, unless an earlier file can be linked or they can be written without a copy.
+        """
         tensors = {key: tensor.detach() for key, tensor in file.tensors.items()}
         part = FrozenPart(file.name, tensors, file.metadata, file.fingerprint(), True, self._known, self._initial.clear)
         if part.earlier() or (file.name not in self._known and self._initial and file.checksums() <= self._initial):
@@ -143,7 +146,7 @@ class FrozenFiles:
         return part
 
     def retake(self, part: FrozenPart, newer: Tensors, copy: Callable[[torch.Tensor], torch.Tensor]) -> FrozenPart:
-        """Return `part` taken again with the `newer` values of its tensors, or unchanged if none is newer."""
+        """Return `part` rebuilt with the `newer` values of its tensors, or unchanged if none of them is in `newer`."""
         if newer.keys().isdisjoint(part.tensors):
             return part
         return self.take(FrozenFile(part.name, {key: newer.get(key, each) for key, each in part.tensors.items()}), copy)
@@ -154,7 +157,7 @@ class FrozenFiles:
     ) -> Iterator[list[FrozenFile]]:
         """Yield the files whose tensors already have the checkpoint's values. The caller loads the others.
 
-        The next save links all those that then equal the checkpoint's.
+        The next save links every file that then equals the checkpoint's, instead of writing it.
         """
         different = self._compare(files, restored, progress.advance)
         yield [file for file in files if file not in different]

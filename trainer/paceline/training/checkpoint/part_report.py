@@ -1,4 +1,4 @@
-"""What a process reports about its part of a checkpoint."""
+"""The reports that a process sends about its part of a checkpoint."""
 
 import re
 from typing import Annotated

@@ -56,7 +56,10 @@ class Writable(Protocol):
     started: Sequence[Future[StoredFile]]
 
     def contents(self, ordinal: int) -> dict[str, Content]:
-        """Return the other files by name. Raises ValueError for non-finite weights."""
+        """Return the contents of the part's files, except the frozen ones, by name.
+
+        Raises ValueError for non-finite weights.
+        """
 
 
 @dataclass
@@ -132,7 +135,7 @@ class PartWriter:
                 attempt(partial(file.detach, copy))
 
     def progress(self, step: int) -> ProgressReporter:
-        """Return the count of the bytes that this process writes for a step."""
+        """Return the `ProgressReporter` that counts the bytes that this process writes for a step's checkpoint."""
         if self._progress.step != step:
             self._progress = ProgressReporter(step, self._report)
         return self._progress

@@ -16,7 +16,7 @@ SHOWN_SECONDS = 3.0  # A shorter transfer is not shown.
 
 
 class ProgressReporter:
-    """One process's count of the bytes of one save or restore. The threads that move them call it."""
+    """A counter of the bytes that one process has moved in a save or restore. The threads that move them update it."""
 
     last_advance = 0.0  # In this whole process. A worker whose checkpoint advances is not hanging.
 

@@ -70,7 +70,7 @@ class CheckpointRecord:
             self._keep(manifest)
 
     def progressed(self, ordinal: int, step: int, progress: Progress) -> None:
-        """Record one process's progress, and log that of all from time to time."""
+        """Record one process's progress, and periodically log the total progress."""
         with self._lock:
             self.advanced = time.monotonic()
             if not progress.is_restore and self._save.step != step:

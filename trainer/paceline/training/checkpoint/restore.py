@@ -32,8 +32,8 @@ log = logging.getLogger("paceline")
 class Restored:
     """A checkpoint opened for reading. Opening raises CheckpointDamaged or CheckpointTooNew.
 
-    Damage in a file raises CheckpointSkipped. `paceline run` remembers that itself. In a cluster, the next attempt
-    chooses its own checkpoint, so the process that finds the damage `leaves_note`.
+    Damage in a file raises CheckpointSkipped. `paceline run` remembers which checkpoints are damaged. In a cluster, the
+    next attempt chooses the checkpoint again, so with `leaves_note` the damage is recorded in the checkpoint.
     """
 
     def __init__(
@@ -83,7 +83,10 @@ class Restored:
         self.common_state = state
 
     def follow(self, step: int) -> None:
-        """Switch to this step's checkpoint if it exists. Used when shard 0 skipped the one that looked newest here."""
+        """Switch to the checkpoint of `step`, if it exists.
+
+        This is needed when shard 0 has skipped a newer checkpoint.
+        """
         location = None if self._root is None else lookup.of_step(self._root, step)
         manifest = None if location is None else location.manifest()
         if location is not None and manifest is not None:
@@ -153,7 +156,7 @@ class Restored:
 
     @contextmanager
     def open(self, name: str, advance: Advance = ignore, may_skip: bool = False) -> Iterator[PieceReader]:
-        """Read a file once. Leaving the block verifies it, so nothing may use its data before.
+        """Open a file for one sequential read. It is verified when the block exits, so do not use its data before then.
 
         With `may_skip`, the caller either reads to the end or uses none of the data. Raises CheckpointDamaged.
         """

@@ -1,4 +1,4 @@
-"""Load a whole model's slices from a checkpoint straight into their places, however many processes wrote them."""
+"""Load a whole model's slices from a checkpoint directly into their tensors, however many processes wrote them."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -94,7 +94,7 @@ class SliceLoader:
         return targets
 
     def _read_parameters(self, name: str) -> list[TensorInfo]:
-        """Load a file, and return its slices. Of a file without anything for this process, only the start is read."""
+        """Load a parameters file, and return its slices. If it has nothing for this process, only its start is read."""
         with opened(self._restored, name, self._progress, may_skip=True) as file:
             if not any(map(self._is_wanted, file.infos)):
                 return []

@@ -61,7 +61,10 @@ class SaveSchedule:
         return by_steps or by_time or asked
 
     def restore(self, step: int, now: float) -> None:
-        """Take over from a lost coordinator that was last polled after `step`. Step time is measured from now on."""
+        """Continue the schedule of a lost coordinator that was last polled after `step`.
+
+        Step time is measured from now on.
+        """
         self._question = step, now
 
     def next_poll(self, step: int, now: float) -> int:

@@ -35,7 +35,10 @@ Kind = Literal["parameters", "optimizer", "objects"]
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A whole tensor, and the chunk of it in one worker's file. `sizes` is None if that holds none."""
+    """The description of a whole tensor, and of its chunk in one worker's file.
+
+    `sizes` is None if the file has no chunk.
+    """
 
     shape: tuple[int, ...]
     dtype: str
@@ -171,7 +174,7 @@ class ShardReader:
 
 
 def _overlap(entry: Entry, target: Target) -> tuple[tuple[slice, ...], tuple[slice, ...]] | None:
-    """Return what a saved chunk and a worker's own have in common, as an index into each, or None."""
+    """Return the overlap of a saved chunk and a worker's chunk, as an index into each, or None if there is none."""
     if entry.sizes is None:
         return None
     saved = []
@@ -189,5 +192,5 @@ def _overlap(entry: Entry, target: Target) -> tuple[tuple[slice, ...], tuple[sli
 
 
 def _as(stored: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Undo `storable`."""
+    """Convert a stored tensor back to `dtype`, by viewing pairs of float64 as complex128. This reverses `storable`."""
     return torch.view_as_complex(stored) if dtype is torch.complex128 else stored

@@ -36,7 +36,10 @@ class FullComparison:
 
 
 class UntrainedWatcher:
-    """A watcher from the end of a step on. `current` returns the tensors, with None for one that is gone."""
+    """A detector of changes to frozen parameters and buffers since the end of a step.
+
+    `current` returns the tensors, with None for one that is gone.
+    """
 
     def __init__(self, current: Callable[[], Sequence[torch.Tensor | None]]) -> None:
         self._current = current

@@ -197,7 +197,7 @@ class ControlClient:
         self._try(self._send_states)
 
     def _flush(self, everything: bool = False) -> None:
-        """Send the reporter's steps and values, and what else is queued for the next report."""
+        """Send a report with the finished steps, the reported values and everything else that is queued."""
         with self._lock:
             readers = self._checksums
             self._checksums = []

@@ -29,7 +29,7 @@ class Activity(StrEnum):
 
 
 class SnapshotAge(NamedTuple):
-    """The update count of a worker's newest snapshot, and when that was stored."""
+    """The update count of a worker's newest snapshot, and the time at which it was stored."""
 
     step: int
     stored: float

@@ -221,7 +221,10 @@ class Membership:
             self.changed.notify_all()
 
     def start_all(self) -> None:
-        """Record that every worker may have done some work, because a ring's workers have met."""
+        """Mark all workers as started, which means that they may have done work.
+
+        Called when a ring's workers have met.
+        """
         with self.changed:
             for member in self.members.values():
                 member.has_started = True
@@ -295,13 +298,13 @@ class Membership:
             self._set_activity(member, Activity.LOST)
 
     def leave_out(self, worker: int) -> None:
-        """Record that the others train without a dropped worker, so that its replacement's replay stops growing."""
+        """Record that the others now train without a dropped worker, whose replacement need not replay later steps."""
         with self.changed:
             self.members[worker].is_left_out = True
             self.left_out.add(worker)
 
     def readmit(self, workers: Iterable[int]) -> None:
-        """Record that these workers are in a ring, which ends the absence of any that were dropped."""
+        """Record that these workers are in the ring again, so that none of them counts as dropped."""
         with self.changed:
             self.dropped.difference_update(workers)
 

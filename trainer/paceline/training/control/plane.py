@@ -109,7 +109,10 @@ class ControlPlane:
         self.finiteness.check(worker for worker, member in members.items() if member.activity is Activity.TRAINING)
 
     def record_share(self, worker: int, steps: int, was_replaced: bool) -> None:
-        """Record a finished worker's steps. After the last worker, raises UsageError if one did not do its share."""
+        """Record a finished worker's step count.
+
+        After the last worker, raise UsageError if a replacement ended early.
+        """
         shares = self.membership.record_share(worker, steps, was_replaced)
         if shares is not None and not self.servers_end:
             check_shares(shares, self._knobs)

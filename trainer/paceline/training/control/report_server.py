@@ -48,7 +48,7 @@ STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent 
 
 
 class SnapshotMirror(Protocol):
-    """A second location for workers' states: another server, or files in the run folder."""
+    """The interface of a second location for workers' snapshots: another server, or files in the run folder."""
 
     def store(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""

@@ -20,9 +20,7 @@ log = logging.getLogger("paceline")
 class ServerLine(Generic[M]):
     """A connection to the control server that reconnects when it breaks, with a thread that receives its messages.
 
-    Every message is of type `kind`. That thread calls `handle`, which returns the answer, or None if there is none.
-
-    Every message is of type `kind`. `handle` runs on that thread, and returns the answer, or None if there is none.
+    Every message is of type `kind`. The thread calls `handle`, which returns the answer, or None if there is none.
     """
 
     def __init__(

@@ -162,7 +162,7 @@ class ServerShell(ABC):
             time.sleep(TICK_SECONDS)
 
     def _operations(self, gathering: Gathering) -> Operations:
-        """Return the store operations that every topology answers, besides the store's own."""
+        """Return the handlers for the store requests that every topology answers, besides the key-value operations."""
         membership = self.membership
         return self.checkpoints.operations | {
             requests.Gather: gathering.answer,
@@ -181,5 +181,5 @@ class ServerShell(ABC):
 
 
 def for_peers(error: Exception, sender: str) -> PacelineError:
-    """Return a failure as an error that can be sent over the wire."""
+    """Return the error as a PacelineError, which can be sent to peers."""
     return error if isinstance(error, PacelineError) else PeerLost(f"{sender} failed: {error}")

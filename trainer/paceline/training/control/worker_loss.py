@@ -61,7 +61,7 @@ class Situation:
 
     @property
     def replaces(self) -> bool:
-        """Return True if a replacement can take part in this run."""
+        """Return True if lost workers can be replaced in this run."""
         return self.is_supervised and not self.follows_recording
 
 
@@ -105,7 +105,7 @@ def has_done_nothing(member: Member, situation: Situation) -> bool:
 
 
 def can_quarantine(member: Member, situation: Situation) -> bool:
-    """Return True if a worker may be ended on purpose, because it would be replaced alone."""
+    """Return True if a worker may be quarantined (ended on purpose), because it could be replaced individually."""
     if not situation.replaces or situation.servers_end:
         return False
     return not situation.knobs.waits_for_all or can_resume(member, situation)

@@ -1,4 +1,4 @@
-"""This worker's data-parallel rank, where tensor parallelism makes it differ from its own.
+"""This worker's data-parallel rank, which differs from its global rank under tensor parallelism.
 
 It is kept in the environment, so that a DataLoader's processes have it even if they are spawned.
 """
@@ -15,7 +15,7 @@ ASKED_EARLY = (
 
 
 class DataParallel:
-    """One process's view of the data-parallel ranks."""
+    """The data-parallel rank and size of one process."""
 
     def __init__(self, rank: int, world_size: int) -> None:
         self._own = rank, world_size

@@ -70,7 +70,7 @@ class CommonStore(Protocol):
 
 
 class DataSize(NamedTuple):
-    """A dataset's samples, and those in one worker's batch, as far as they are known."""
+    """The number of samples in a dataset and in one worker's batch, as far as they are known."""
 
     samples: int | None = None
     batch: int | None = None
@@ -86,7 +86,10 @@ class DataSize(NamedTuple):
 
 
 class DataSet:
-    """One dataset. Its number and its description, `about`, are the same on all workers."""
+    """The state that Paceline tracks for one dataset.
+
+    Its number and description (`about`) are the same on all workers.
+    """
 
     def __init__(
         self,
@@ -190,14 +193,17 @@ class DataSet:
         return CommonRandom(mix(self.seed(), self.number, epoch), owners)
 
     def differs_from(self, epoch: int, text: str) -> int | None:
-        """Return a worker whose data starts differently in this epoch, or None. Each epoch is compared once."""
+        """Return a worker that has another `text` for the start of this epoch's data, or None.
+
+        Each epoch is compared only once.
+        """
         if self._compared == epoch:
             return None
         self._compared = epoch
         return self._store.differs_from(f"data/{self.number}/{epoch}", text)
 
     def check_order(self, epoch: int, text: str, has_lengths: bool = False) -> None:
-        """Compare the start of the order. Raises UsageError if it differs between workers."""
+        """Raise UsageError if the start of this epoch's sample order, given as `text`, differs between workers."""
         other = self.differs_from(epoch, text)
         if other is not None:
             lengths = "pass the same lengths and batch size on every worker; also, " if has_lengths else ""
@@ -225,7 +231,7 @@ class DataSet:
             script_warnings.warn(SAMPLES_DIFFER, self.rank, other, self._about)
 
     def any_worker_has_data(self, has_data: bool) -> bool:
-        """Wait for all workers, and return True if one of them has another batch of its own."""
+        """Wait for all workers, and return True if any of them has another batch left."""
         return "1" in self._store.gather("shard", str(int(has_data)))
 
 
@@ -303,9 +309,10 @@ class DataSets:
         return not self._count
 
     def _drop_discarded(self) -> None:
-        """Free the state of the datasets that the script has discarded, keeping only their positions.
+        """Free the state of the datasets that the script has discarded, and keep only their positions.
 
-        The one that was read last is kept whole. A script may create a new dataset in every round.
+        The dataset that was read last keeps its full state. Freeing is needed because a script may create a new dataset
+        in every round.
         """
         gone = self._gone
         self._gone = []
@@ -336,7 +343,7 @@ class DataSets:
         return {number: states for number, states in found.items() if states}
 
     def restore_loader_states(self, states: Mapping[int, Sequence[Mapping[str, Any]]]) -> None:
-        """Give the loaders the result of `loader_states` at the next call of `seek`."""
+        """Store states from `loader_states`, which the loaders receive at the next call of `seek`."""
         self._saved_loader_states = dict(states)
 
     def add_stateful_loader(self, loader: object) -> None:
@@ -369,9 +376,10 @@ class DataSets:
             self._read = [number, *(other for other in self._read if other != number)]
 
     def has_stable_label(self) -> bool:
-        """Return True if a replacement would compute the same label.
+        """Return True if a replacement would compute the same `position_label`.
 
-        It would not after a step without a dataset, or after its iteration had ended, as in a prefetching script.
+        It would not after a step without a dataset, or after a step that follows the end of its iteration, as in a
+        prefetching script.
         """
         number = self._read_last(self.positions())
         return self._steps == 0 if number is None else not self._epochs[number].steps_late()
@@ -380,7 +388,7 @@ class DataSets:
         return next((number for number in self._read if number in positions), None)
 
     def training(self) -> bool:
-        """Return True if an iteration that was trained on is open."""
+        """Return True if the script is in an iteration over a dataset and has trained on that iteration's batches."""
         return any(epochs.training() for epochs in self._epochs.values())
 
     def prefetches(self) -> bool:
@@ -441,7 +449,7 @@ class DataSets:
             self._send(number)
 
     def _send(self, number: int) -> None:
-        """Pass a dataset its saved position, if it has one."""
+        """Give a dataset its saved position and loader state, if it has any."""
         if number in self._saved_loader_states:
             self._loader_states[number].restore(self._saved_loader_states.pop(number))
         if number in self._goals and self._goals[number].is_drawn:

@@ -19,7 +19,7 @@ MAX_PARTS = 32
 
 
 def of_batch(batch: Any) -> str:
-    """Hash a batch. Of values that are not tensors, arrays, numbers or strings, only the type counts."""
+    """Hash a batch. For values other than tensors, arrays, numbers and strings, only the type is hashed."""
     return _hash(_parts(batch))
 
 

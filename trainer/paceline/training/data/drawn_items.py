@@ -30,7 +30,7 @@ LENGTHS_REMOVED = (
 
 
 class Order:
-    """One epoch's order, which all workers share. It is drawn lazily, because a sampler may be infinite.
+    """The order of one epoch's samples, which all workers share. It is drawn lazily, because a sampler may be infinite.
 
     The newest items are kept, so that resharding does not have to draw the order again. Shuffling a million indices
     takes a quarter of a second, and workers on one machine would all do it at once.
@@ -58,7 +58,7 @@ class DrawnItems(Sampler[Any]):
 
     The indices of a torch BatchSampler are sharded and then batched. For any other sampler, its items are sharded,
     whether they are indices or whole batches. If a resharded epoch ends with a batch of one sample, which BatchNorm
-    refuses, the sample is doubled. With `lengths`, the indices are grouped by length before they are sharded.
+    refuses, the sample is repeated. With `lengths`, the indices are grouped by length before they are sharded.
     """
 
     def __init__(self, drawn: Any, data_set: DataSet, lengths: Lengths | None = None) -> None:

@@ -72,7 +72,7 @@ class Epochs:
         )
 
     def resumed(self, iteration: Iteration) -> None:
-        """Make an iteration current again when the script requests its next batch, after any others in between."""
+        """Make an iteration current again, when the script requests its next batch after running other iterations."""
         self._count()
         self._return_to(iteration)
 
@@ -101,7 +101,7 @@ class Epochs:
         ]
 
     def training(self) -> bool:
-        """Return True if an iteration that was trained on is open."""
+        """Return True if an iteration is open and the script has trained on its batches."""
         self._count()
         return any(iteration.steps for iteration in self.open())
 
@@ -171,12 +171,12 @@ class Epochs:
         self._group_size = position.group_size
 
     def draw_after(self, epoch: int) -> None:
-        """Continue after this epoch, for a script that does not loop over the earlier ones."""
+        """Set the position to the end of `epoch` directly, for a script that does not loop over the earlier epochs."""
         self._current = Iteration(epoch, steps=1, steps_within=0, open=False)
         self._trains = True
 
     def abandon(self) -> None:
-        """Give up the iteration that was to reach the saved position, because it will never be read.
+        """Mark the iteration that should reach the saved position as abandoned, because it will never be read.
 
         This happens to the second loader in a `zip` when the first is exhausted.
         """
@@ -192,7 +192,7 @@ class Epochs:
             self._reached()
 
     def skip_completed(self, restarts: bool = False) -> None:
-        """Skip ahead to the saved epoch or, with `restarts`, to the epoch after it.
+        """Skip ahead to the saved epoch or, if `restarts` is True, to the epoch after it.
 
         The script's own loop does not see the skipped epochs, so they are counted for `take_skipped`.
         """
@@ -223,7 +223,7 @@ class Epochs:
         return skipped
 
     def script_epoch(self) -> int:
-        """Return the next epoch's number as the script's loop counts, without the epochs `skip_completed` skipped."""
+        """Return the next epoch's number as the script counts it, which omits epochs that `skip_completed` skipped."""
         return self.next_epoch() - self._passed
 
     def started(self, epoch: int) -> int:
@@ -282,7 +282,7 @@ class Epochs:
         return self.goal.turned if self.goal is not None else 0
 
     def reach(self, iteration: Iteration) -> None:
-        """Finish seeking, if this iteration is the saved one."""
+        """Stop skipping batches and move to the saved position, if this is the iteration that was saved."""
         goal = self.goal
         if goal is not None and iteration.is_resumed and iteration.epoch == goal.epoch:
             iteration.given = goal.turned if goal.given is None else goal.given

@@ -24,7 +24,7 @@ def stored_rows(dataset: Any, indices: range) -> Any:
 
 
 def can_split(loader: Any, workers: int) -> bool:
-    """Return True if the loader reads such a dataset, and each worker can get the same number of its shards."""
+    """Return True if the loader reads a Hugging Face iterable dataset whose shards divide evenly among the workers."""
     shards = getattr(dataset_of(loader), "num_shards", 0)
     return workers > 1 and shards > 0 and shards % workers == 0
 

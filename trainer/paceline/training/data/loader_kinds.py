@@ -82,7 +82,7 @@ class BatchSource(Protocol):
     def batches(
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
     ) -> Generator[Any]:
-        """Yield this worker's batches of the `rest` of an epoch, skipping the first `before`.
+        """Yield this worker's batches of `rest`, the remaining part of an epoch, skipping the first `before`.
 
         `on_start` is called just before the first of them is read.
         """
@@ -148,7 +148,7 @@ def _distributed_sampler(loader: DataLoader[Any]) -> Any:
 
 
 def _is_custom(loader: DataLoader[Any]) -> bool:
-    """Return True if a loader iterates in its own way."""
+    """Return True if a loader overrides `__iter__`, or has its own state_dict() and load_state_dict()."""
     return type(loader).__iter__ is not DataLoader.__iter__ or is_stateful(loader)
 
 
@@ -438,7 +438,10 @@ def set_epoch_of_parts(loader: Any, epoch: int) -> None:
 
 
 def set_epoch_of(loader: Any, epoch: int) -> None:
-    """Set a loader's epoch. It would otherwise count its own iterations, which a replacement has not made."""
+    """Call the loader's `set_epoch`, if it has one.
+
+    The loader would otherwise count its own iterations, and a replacement has not made the earlier ones.
+    """
     set_epoch = getattr(loader, "set_epoch", None)
     if set_epoch is not None:
         set_epoch(epoch)

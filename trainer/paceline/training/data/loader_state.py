@@ -44,7 +44,7 @@ def is_stateful(loader: object) -> bool:
 
 
 class Reading:
-    """One iteration over a loader. It runs with the shared random state `common`, or the script's if that is None."""
+    """One iteration over a loader. It uses the shared random state `common`, or the script's state if that is None."""
 
     def __init__(self, loader: Any, epoch: int, common: CommonRandom | None, share: tuple[int, int] | None) -> None:
         self.loader = loader
@@ -140,7 +140,7 @@ class LoaderStates:
         self._saved = [LoaderState(**each) for each in stored]
 
     def stored(self, position: DataPosition) -> list[dict[str, Any]]:
-        """Return the states from which a loader can reach a position, the nearest first."""
+        """Return the loader states from which `position` can be reached, the nearest first."""
         if self._saved:
             states: list[LoaderState | None] = [*self._saved]
         elif position.given is None:

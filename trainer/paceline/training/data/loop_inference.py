@@ -15,7 +15,7 @@ from paceline.training.data.position import DataPosition, Iteration
 
 
 class ComputeTimes(Protocol):
-    """When the script last computed, by time.perf_counter."""
+    """The times of the script's latest computations, from time.perf_counter."""
 
     last_gradient: float | None  # None if no gradient was computed since the last step.
     last_forward: float | None  # The last forward pass with gradients enabled.
@@ -61,7 +61,7 @@ class LoopTracker:
         return bool(self._requests_at_step)
 
     def resume(self, max_steps_per_batch: int) -> None:
-        """Take over what an earlier process had observed."""
+        """Restore the maximum number of steps per batch that an earlier process had observed."""
         self.max_steps_per_batch = max_steps_per_batch
 
     def position_reached(self) -> None:

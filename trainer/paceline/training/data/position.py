@@ -86,7 +86,7 @@ class DataPosition:
 
     @property
     def rest(self) -> Remainder:
-        """Return the part of the epoch that is sharded."""
+        """Return the part of the epoch that remains to be divided among the workers."""
         return Remainder(self.base, tuple(self.missed), self.uneven.get(self.epoch))
 
     def for_resharding(self, workers: int) -> "DataPosition":
@@ -134,7 +134,10 @@ class DataPosition:
 
 
 def add_discarded(runs: list[Run], number: int, final: Mapping[str, Any]) -> None:
-    """Add a discarded dataset to the runs. Its number must be higher than all earlier ones."""
+    """Add a discarded dataset's final position to `runs`, a run-length encoded list.
+
+    Its number must be higher than all earlier ones.
+    """
     for run in reversed(runs[-RECENT:]):  # A script may create several datasets per round.
         _, last, stride, position = run
         if last < number == last + (stride or number - last) and position == final:

@@ -44,7 +44,7 @@ class CommonRandom:
             self._put(own)
 
     def kept(self) -> Callable[[], None]:
-        """Return a function that resets the generators to their current states."""
+        """Return a function that resets the generators to the states that they have now."""
         return partial(self._put, [g.get() for g in self._generators])
 
     def state(self) -> list[Any]:
@@ -62,7 +62,7 @@ class CommonRandom:
 
 
 def kept() -> Callable[[], None]:
-    """Return a function that resets the global generators to their current states."""
+    """Return a function that resets the global generators to the states that they have now."""
     saved = [(generator, generator.get()) for generator in _global_generators()]
 
     def put_back() -> None:

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Division:
-    """This worker's index among the workers that share the data, and their number."""
+    """A worker's index among the workers that share the data, and the number of those workers."""
 
     index: int
     workers: int

@@ -48,7 +48,10 @@ class StandaloneSteps:
 
 @dataclass
 class Progress:
-    """The progress of the loops over one dataset, which run one after another. A loop is known by its first epoch."""
+    """The progress of the consecutive paceline.steps loops over one dataset.
+
+    Each loop is identified by its first epoch.
+    """
 
     ended: dict[int, int] = field(default_factory=dict)  # For each loop that has ended, the epoch after its last.
     first_epoch: int | None = None  # That of the open loop.
@@ -72,7 +75,7 @@ class StepCounts:
         self._open.setdefault(dataset, loop)
 
     def end(self, dataset: int, loop: "StepLoop", next_epoch: int) -> None:
-        """Record a loop's end. A loop that has trained nothing leaves the epoch as it was, and does not count."""
+        """Record a loop's end. A loop that did not advance the epoch is not recorded."""
         if self._open.get(dataset) is loop:
             del self._open[dataset]
             if next_epoch > loop.first_epoch:
@@ -156,7 +159,7 @@ class StepLoop:
             deque(self._loader, maxlen=0)
 
     def _epoch(self, total: int) -> Iterator[tuple[int, Any]]:
-        """Yield the steps of the next epoch, which has none if the resumed run had completed it.
+        """Yield the steps of the next epoch, or nothing if that epoch was completed before the resume.
 
         The last step is followed by one more request, because a worker takes its snapshots at requests.
         """

@@ -109,7 +109,7 @@ def refuse_modules(model: torch.nn.Module, world_size: int) -> None:
 
 
 def local_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Return `trained_parameters` without the tables on parameter servers."""
+    """Return the optimizer's parameters, without the embedding tables that are on parameter servers."""
     return [p for p in trained_parameters(optimizer) if not is_remote(p)]
 
 

@@ -82,7 +82,10 @@ def replace_weight(name: str, weight: torch.Tensor, new: torch.Tensor) -> None:
 
 
 def materialize(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Give the tables on the meta device the values that servers would, in a process that trains them itself."""
+    """Initialize the tables on the meta device with the values that servers would give them.
+
+    This is for a process that trains the tables itself.
+    """
     draw_seeds(model)
     for name, module in sparse_embeddings(model).items():
         weight = module.weight

@@ -47,7 +47,7 @@ class ServerFiles(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The number of tensors in a merged file, the first that is not finite, and the state dict's missing keys."""
+    """The result of writing a merged file: its number of tensors, its first non-finite one, and any missing keys."""
 
     tensors: int
     non_finite: str | None = None
@@ -56,7 +56,7 @@ class Written(NamedTuple):
 
 @dataclass(frozen=True)
 class _Sliced:
-    """A tensor of the servers, and the function that yields its bytes."""
+    """A tensor that the servers stored in slices, with a function that yields its bytes."""
 
     info: TensorInfo
     pieces: Callable[[], Iterable[bytes | memoryview]]

@@ -1,4 +1,4 @@
-"""Save and load what an optimizer's state_dict() holds beyond `optimizer.state`, as one that wraps others does."""
+"""Save and load the parts of an optimizer's state_dict() beyond `optimizer.state`, as in a wrapping optimizer."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -70,7 +70,7 @@ def warn_if_lost_on_servers(optimizer: Optimizer) -> None:
 
 
 def inner_optimizers(optimizer: Optimizer) -> Iterator[Optimizer]:
-    """Yield the optimizers in an optimizer's attributes that have a `state` of their own."""
+    """Yield the optimizers that this one wraps: those in its attributes that have a separate `state`."""
     for value in vars(optimizer).values():
         items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
         yield from (each for each in items if isinstance(each, Optimizer) and each.state is not optimizer.state)

@@ -95,7 +95,7 @@ def settings(optimizer: optim.Optimizer) -> tuple[dict[str, Any], ...]:
 
 
 def same_options(now: Sequence[Mapping[str, Any]], agreed: Sequence[Mapping[str, Any]]) -> bool:
-    """Return True if both have the same groups and option names, and `now` has only plain values, which may differ."""
+    """Return True if both settings have the same groups and option names, and `now` has only plain values."""
     return len(now) == len(agreed) and all(
         mine.keys() == known.keys() and all(map(_is_plain, mine.values()))
         for mine, known in zip(now, agreed, strict=True)

@@ -87,7 +87,7 @@ def check(table: str, optimizer: str, settings: Settings) -> None:
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype of the updates and the state for rows of this dtype."""
+    """Return the dtype in which updates and optimizer state are computed for rows of this dtype."""
     return torch.promote_types(dtype, torch.float32)
 
 

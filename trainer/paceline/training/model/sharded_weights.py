@@ -34,7 +34,7 @@ def metadata(placements: Mapping[str, Placement]) -> dict[str, str]:
 
 
 def join(files: Iterable[Path], target: Path) -> int:
-    """Write the whole tensors, and return their number. Of a chunk that several files hold, the first counts.
+    """Write the whole tensors, and return their number. If several files hold a chunk, the first is used.
 
     Raises OSError, or ValueError if a file is malformed or a chunk is missing.
     """

@@ -23,7 +23,10 @@ Ids = NDArray[numpy.int64]
 
 @dataclass(frozen=True)
 class Bank:
-    """Tables with one numbering of rows. `tables` are their indices in the signature."""
+    """A group of tables with the same width and dtype, whose rows are numbered together.
+
+    `tables` are their indices in the signature.
+    """
 
     width: int
     dtype: str
@@ -42,7 +45,7 @@ class Bank:
         return range(self.first_stripes[position], self.first_stripes[position + 1])
 
     def shard_rows(self, servers: int) -> int:
-        """Return the rows that each server holds. Some are unused."""
+        """Return the number of rows that each server holds, including unused padding rows."""
         return -(-self.first_stripes[-1] // servers) * STRIPE
 
     def keys(self, rows: Ids, servers: int) -> Ids:
@@ -82,7 +85,7 @@ def banks(signature: Signature) -> list[Bank]:
 
 
 def held(stripes: range, ordinal: int, servers: int) -> range:
-    """Return those of the consecutive `stripes` that a server holds. It keeps stripe `s` at position `s // servers`."""
+    """Return the stripes in `stripes` that a server holds. It keeps stripe `s` at position `s // servers`."""
     return stripes[(ordinal - stripes.start) % servers :: servers]
 
 

@@ -46,7 +46,7 @@ class TensorReader:
         self._buffer = torch.empty(min(PIECE, source.nbytes), dtype=torch.uint8, device="cpu")
 
     def __iter__(self) -> Iterator[TensorInfo]:
-        """Yield each tensor's description. What the caller does not read of it is skipped."""
+        """Yield each tensor's description. Any of a tensor's data that the caller does not read is skipped."""
         for info in self.infos:
             self._end = self._source.position + info.nbytes
             yield info

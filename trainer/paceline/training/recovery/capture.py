@@ -40,7 +40,7 @@ class DataState:
 
 
 class PendingSnapshot:
-    """The snapshot for a checkpoint, from the end of the checkpoint's step until it is complete."""
+    """A checkpoint's snapshot that has yet to be captured. It is created at the end of the checkpoint's step."""
 
     def __init__(self, host: ResumeHost, checkpoint: int, group: int, is_last: bool) -> None:
         self.checkpoint = checkpoint

@@ -30,7 +30,7 @@ class StepRecord(BaseModel):
 
 
 class KeptValue(BaseModel):
-    """A result besides the weights: a reported number, or the final checksum of a registered state or of a file."""
+    """A run's result other than its weights: a reported number, or the checksum of a registered object or a file."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -73,7 +73,7 @@ class CheckPlan(BaseModel):
             file.write(json_text.dumps(record.model_dump()) + "\n")
 
     def records(self) -> Records:
-        """Read all records. Of a step that was repeated after a restart, the last one counts."""
+        """Read all step records. If a step was repeated after a restart, its last record is used."""
         found: Records = {}
         for record in self._read(StepRecord):
             found.setdefault(record.step, {})[record.worker] = record

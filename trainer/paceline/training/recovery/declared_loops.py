@@ -13,7 +13,7 @@ from paceline.training.recovery.script_state import ScriptState
 
 
 class DeclaredLoops:
-    """One script's loops. `on_complete` is called when one ends without being left early."""
+    """The paceline.epochs and paceline.steps loops of one script. `on_complete` is called when one runs to its end."""
 
     def __init__(self, script: ScriptState, resume: Callable[[], Resume], on_complete: Callable[[], None]) -> None:
         self._script = script

@@ -1,4 +1,4 @@
-"""Choose the instant of a checkpoint's snapshot, and send it.
+"""Choose when to capture a worker's snapshot for a checkpoint, and send it.
 
 Normally that is the next request for a training batch. After `break` there is no such request, so the snapshot is
 captured where the loop ends, before the code after it can change anything. It is then held until the script steps again
@@ -27,7 +27,7 @@ class _Held:
 
 
 class DueSnapshot:
-    """The snapshot that one worker owes to a checkpoint. `pending` is None while it owes none."""
+    """A tracker of the snapshot that one worker must send for a checkpoint. `pending` is None if none is due."""
 
     def __init__(self, script: ScriptState, host: ResumeHost) -> None:
         self._script = script
@@ -58,7 +58,7 @@ class DueSnapshot:
             self._data = DataState.capture(self._script) if self.pending else None
 
     def batch_requested(self, starts_iteration: bool) -> PendingSnapshot | None:
-        """Send the snapshot and return it, unless the iteration that starts here may be an evaluation."""
+        """Send the due snapshot and return it, unless the iteration that starts here may be an evaluation."""
         if self.pending is None:
             return None
         if self._held is None or not starts_iteration:
@@ -137,7 +137,10 @@ class DueSnapshot:
         is_left: bool = False,
         with_changes: bool = True,
     ) -> None:
-        """Capture the snapshot, with these fields for its position, unless that was done at the end of a loop."""
+        """Capture the snapshot and keep it for sending, with the fields in `position` overridden.
+
+        Do nothing if a snapshot was already captured at the end of a loop.
+        """
         if self.pending is None or self._is_final:
             return
         self._held = None  # Free its memory first.

@@ -13,7 +13,7 @@ class OptimizerGroup(Protocol):
 
     @property
     def number(self) -> int:
-        """Return the number of its last step."""
+        """Return the number of the optimizer's last step."""
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
@@ -32,7 +32,7 @@ class OptimizerGroup(Protocol):
 
 
 class Rounds(Protocol):
-    """The state of a worker that makes steps of its own between exchanges, which only it holds."""
+    """The interface to a worker's local-step state between exchanges, which the servers do not have."""
 
     @property
     def steps(self) -> int:
@@ -46,14 +46,14 @@ class Rounds(Protocol):
         """Merge the open round, so that the script holds the trained model. Return False if there was none."""
 
     def add_to(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Return a checkpoint's snapshot with this state."""
+        """Return a checkpoint's snapshot with the local-step state added."""
 
     def restore(self, snapshot: WorkerSnapshot) -> None:
         """Restore what `add_to` added."""
 
 
 class Repair(Protocol):
-    """The part of a worker that lets replacements join, where the workers hand over the model themselves."""
+    """The interface that admits replacement workers, in topologies where workers send the model to each other."""
 
     def batch_requested(self) -> None:
         """Mark the point at which a replacement would join."""
@@ -63,7 +63,7 @@ class Repair(Protocol):
 
 
 class ResumeHost:
-    """The backend's side of `Resume`. A plain instance stands for a worker that takes no snapshots."""
+    """The interface that `Resume` calls on a backend. The base class itself is for a worker that takes no snapshots."""
 
     groups: Sequence[OptimizerGroup] = ()
     rounds: Rounds | None = None  # Set with local steps.
@@ -96,7 +96,7 @@ class ResumeHost:
         return False
 
     def has_unsent_weights(self, group: int) -> bool:
-        """Return True if servers save this group's parameters, and lack the script's changes since its last step."""
+        """Return True if servers save this group's parameters, but lack the script's changes since the last step."""
         del group
         return False
 

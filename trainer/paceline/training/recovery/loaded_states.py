@@ -25,7 +25,7 @@ ACCELERATE = (
 
 
 class LoadedStates:
-    """A digest of the state that each optimizer had before the first step; empty if it had none.
+    """A record of each optimizer's state before the first step, as a digest that is empty if there was no state.
 
     A state that the training started with, such as a pretrained model's, has the same digest in every run.
     """
@@ -36,7 +36,10 @@ class LoadedStates:
         self._counts = True  # A state that is loaded now is loaded by the script, before the first step.
 
     def watch(self, optimizer: torch.optim.Optimizer) -> None:
-        """Watch another optimizer. This, or a later load, raises UsageError if the script resumes by itself."""
+        """Watch another optimizer.
+
+        This call, or a later load of its state, raises UsageError if the script resumes by itself.
+        """
         number = len(self._now)
         self._now.append("")
         self._note(number, optimizer.state_dict().get("state", {}))

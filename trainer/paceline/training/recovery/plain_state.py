@@ -1,4 +1,4 @@
-"""Give the values that paceline.state accepts besides stateful objects a state_dict() and a load_state_dict()."""
+"""Adapters that give state_dict() and load_state_dict() to the dicts, dataclasses and generators of paceline.state."""
 
 import dataclasses
 from collections.abc import Mapping, MutableMapping
@@ -10,7 +10,10 @@ from paceline_core.errors import UsageError
 
 
 class PlainState:
-    """A script's dict or dataclass. Loading replaces its values, which may share memory with the model."""
+    """An adapter that saves a script's dict or dataclass.
+
+    Loading replaces its values, which may share memory with the model.
+    """
 
     def __init__(self, values: Any) -> None:
         self._values = values
@@ -34,7 +37,7 @@ class PlainState:
 
 
 class GeneratorState:
-    """A script's own random generator."""
+    """An adapter that saves the state of a script's random generator."""
 
     def __init__(self, generator: RandomGenerator) -> None:
         self._generator = generator

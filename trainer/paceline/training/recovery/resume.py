@@ -179,7 +179,10 @@ class Resume:
         return self._completed_steps()
 
     def step_progress(self, dataset: int) -> step_loop.Progress:
-        """Return where paceline.steps() resumes in a dataset. The snapshot of another loop has only a step count."""
+        """Return the saved progress from which paceline.steps() resumes in a dataset.
+
+        A snapshot from another kind of loop provides only a step count.
+        """
         if self.snapshot is None or not self.is_before_position or dataset not in self.snapshot.positions:
             return step_loop.Progress()
         saved = self.snapshot.objects.get(step_loop.NAME, {}).get(str(dataset))
@@ -235,7 +238,7 @@ class Resume:
                 self._warn_once(NOT_RESTORED_YET % name)
 
     def epochs_skipped(self) -> None:
-        """Give the code between epochs the random state that it had after the last completed epoch."""
+        """Restore the random state from the end of the last completed epoch, for the code that runs between epochs."""
         if self.snapshot is not None and self._phase in UNRESTORED and self.snapshot.random_at_epoch_end:
             self._script.set_random_states(self.snapshot.random_at_epoch_end)
 
@@ -424,7 +427,7 @@ class Resume:
             self._script.forbid_replay(reason)
 
     def _check_first_stage(self) -> None:
-        """Make the loss of this worker restart all workers, if the script continues training after a finished loop."""
+        """Make the loss of this worker restart all workers, if the script trains again after a loop has ended."""
         if self._script.loops.ended and self._host.publishes_snapshots and self._host.is_exact:
             self._script.forbid_replay("a replacement would repeat the code between two loops with later weights")
 

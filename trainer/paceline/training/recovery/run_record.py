@@ -19,7 +19,9 @@ EARLIER_LOOPS = 16  # A script may start a loop in each of many rounds.
 
 @dataclass(frozen=True, kw_only=True)
 class RunRecord:
-    """The facts of a run. The field names are part of the checkpoint format, and an unknown fact is not compared.
+    """The settings and data of a run, which a resumed run is compared with.
+
+    The field names are part of the checkpoint format, and an unknown fact is not compared.
 
     A model's tensors and its optimizer's class are in the checkpoint's signatures, and must match.
     """
@@ -85,7 +87,7 @@ def differences(saved: RunRecord, now: RunRecord) -> Iterator[str]:
 
 
 def _ending(saved: RunRecord) -> Iterator[str]:
-    """Yield a sentence for each thing that the saved run did after its checkpoint and the resumed run will not."""
+    """Yield a sentence for each action at the end of the saved run that the resumed run will not reproduce."""
     if saved.left_loop:
         yield "the script had left its loop early, and the loop continues now"
     if saved.left_epoch_after is not None:
@@ -102,7 +104,7 @@ def _changed(saved: Mapping[Any, Any], now: Mapping[Any, Any]) -> list[tuple[Any
 
 
 class RunFacts:
-    """The collector of one process's record."""
+    """A collector of the facts that make up one process's `RunRecord`."""
 
     def __init__(self, data_sets: DataSets, spec: TrainingSpec | None = None) -> None:
         self._data_sets = data_sets
@@ -118,7 +120,7 @@ class RunFacts:
         self._record = replace(self._record, frozen=self._record.frozen | sums, frozen_layout=layout)
 
     def keep_frozen_of(self, saved: RunRecord) -> None:
-        """Continue with the checkpoint's frozen weights, which have replaced the script's."""
+        """Copy the frozen weights' checksums from the `saved` record, whose weights have replaced the script's."""
         if saved.frozen:
             self._record = replace(self._record, frozen=saved.frozen, frozen_layout=saved.frozen_layout)
 
@@ -150,7 +152,7 @@ def checksum(tensor: torch.Tensor) -> int:
 
 
 def _options(spec: TrainingSpec) -> dict[str, str]:
-    """Return the settings that change what the updates are."""
+    """Return the manifest settings that affect the updates, by the name under which messages show them."""
     return {
         "the strategy": str(spec.mode),
         "gradients.maxNorm": str(spec.gradients.max_norm or "unset"),

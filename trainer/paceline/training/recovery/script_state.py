@@ -70,7 +70,10 @@ class ScriptState:
         self.is_replayable = True  # False if a replacement could not reach the lost worker's state.
 
     def follow(self, progress: FrameworkProgress) -> None:
-        """Record that a framework runs the loop. The framework chooses between its own checkpoints and Paceline's."""
+        """Register a framework's progress, because the framework runs the loop.
+
+        The framework then chooses between its own checkpoints and Paceline's.
+        """
         self.framework = progress
         self._registered[framework_progress.NAME] = progress
         self.loaded.stop_watching()
@@ -149,7 +152,7 @@ class ScriptState:
         return {name: value for name, value in self.objects.items() if isinstance(value, torch.nn.Module)}
 
     def data_states(self) -> dict[str, Any]:
-        """Copy the states of the objects that drawing a batch may change."""
+        """Return copies of the states of the registered objects that may change when a batch is drawn."""
         objects = {name: value for name, value in self.objects.items() if not isinstance(value, UPDATED_AFTER_A_STEP)}
         states = {name: _with_values(name, value.state_dict()) for name, value in objects.items()}
         # Sharded tensors follow the weights, and a copy of them may not fit on the device.
@@ -218,7 +221,7 @@ def set_group_settings(optimizer: torch.optim.Optimizer, groups: Sequence[Mappin
 
 
 def _on_devices_of(saved: Any, current: Any, copies: dict[tuple[int, torch.device], torch.Tensor]) -> Any:
-    """Move the tensors of a saved state to the devices of their current counterparts. Tied ones share their copy."""
+    """Move a saved state's tensors to the devices of their counterparts in `current`. Tied tensors stay tied."""
     if isinstance(saved, torch.Tensor) and isinstance(current, torch.Tensor):
         return copies.setdefault((id(saved), current.device), saved.to(current.device))
     if isinstance(saved, dict) and isinstance(current, Mapping):

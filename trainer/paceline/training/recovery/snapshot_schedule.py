@@ -27,7 +27,7 @@ class SnapshotSchedule:
         self._due_at = -math.inf
 
     def stop_timer(self) -> None:
-        """Make snapshots after the next one due only on request."""
+        """Turn off timed snapshots after the next one, so that later ones are taken only on request."""
         self._min_interval = math.inf
 
     def is_requested(self) -> bool:

@@ -1,4 +1,4 @@
-"""Report a resumed script that makes its updates after other batches of the epoch than the saved run did.
+"""Warn if a resumed script makes its updates at different batches of the epoch than the saved run did.
 
 A resumed epoch yields only its remaining batches, so `enumerate` starts again, and `if index % N == 0` shifts. A
 snapshot therefore records how far apart each optimizer's updates were. The warning needs both signs of that mistake:

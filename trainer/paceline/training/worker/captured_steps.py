@@ -8,7 +8,10 @@ from paceline.training.model.description import is_sharded, local_parameters
 
 
 class CapturedSteps:
-    """The distributed optimizers that already had gradients on an accelerator, and have made no step since."""
+    """A detector of optimizer steps that run inside a captured graph.
+
+    It watches the distributed optimizers that already had gradients on an accelerator, and have made no step since.
+    """
 
     def __init__(self) -> None:
         self._watchers: list[TensorWatcher] = []

@@ -100,7 +100,7 @@ class FrameworkLoop:
             self._training.injected_delay.pause(Slowed.COMPUTE)
 
     def request_snapshot(self) -> None:
-        """Keep a replacement from replaying what just happened, such as saving or evaluating, with later weights."""
+        """Request a snapshot, so that a replacement does not replay a recent save or evaluation with newer weights."""
         self._training.resume.request_snapshot()
 
     def end(self) -> None:

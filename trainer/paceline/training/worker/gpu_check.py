@@ -30,9 +30,10 @@ class GpuCheck:
         self._is_due = PREFIX + "GPUS" in environment
 
     def check_visible(self) -> None:
-        """Raise GpuMissing if torch sees no GPU.
+        """Raise GpuMissing if the pod has a GPU limit, but torch sees no GPU.
 
-        A ResourceClaim may be for another kind of device, and an empty CUDA_VISIBLE_DEVICES asks for the CPU.
+        Two cases are not errors: a pod with only a ResourceClaim, which may be for another kind of device, and an empty
+        CUDA_VISIBLE_DEVICES, which asks for the CPU.
         """
         is_required = self._launch.spec.workers.gpus > 0 and self._environment.get(CUDA_DEVICES) != ""
         if self._is_due and is_required and not torch.accelerator.is_available():

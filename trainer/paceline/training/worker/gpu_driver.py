@@ -17,7 +17,7 @@ MOUNTED_LIBRARIES = "/usr/local/nvidia/lib64"  # GKE mounts the driver here, and
 
 @dataclass(frozen=True)
 class Driver:
-    """What this process can see of NVIDIA's driver, and the CUDA version of PyTorch's build."""
+    """The visible state of NVIDIA's driver, and the CUDA version of PyTorch's build."""
 
     torch_cuda: str | None = None  # For example 13.2; None for a build without CUDA.
     version: str | None = None  # None if the driver's library cannot be loaded.

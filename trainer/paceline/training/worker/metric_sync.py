@@ -1,7 +1,7 @@
-"""Warn where torchmetrics waits for workers that never come, or covers only one worker's data.
+"""Warn if a torchmetrics metric waits for workers that never join it, or covers only one worker's data.
 
-torchmetrics combines the workers' states whenever torch.distributed is initialized: in a ring, but not with
-parameter servers. Only the script knows which workers evaluate, so Paceline names the cure and changes no value.
+torchmetrics combines the workers' states whenever torch.distributed is initialized: in a ring, but not with parameter
+servers. Only the script knows which workers evaluate, so Paceline suggests the fix and changes no value.
 """
 
 import threading
@@ -27,7 +27,7 @@ _warn_once = script_warnings.WarnOnce()
 
 @contextmanager
 def watched(launch: ProcessSettings, metric: str, is_distributed: bool) -> Iterator[None]:
-    """Return the context in which a metric combines the workers' states, or would if it were distributed."""
+    """Return a context around a metric's synchronization that warns if it blocks, or covers only one worker."""
     if not is_distributed or launch.world_size == 1:
         if launch.ordinal == 1:  # So the script does not evaluate on rank 0 only.
             _warn_once(ONE_WORKER, metric)

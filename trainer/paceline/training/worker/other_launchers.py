@@ -1,4 +1,4 @@
-"""Warn if another launcher has started several processes of a script, between which Paceline then does nothing."""
+"""Warn if another launcher has started several processes of a script, which Paceline then does not synchronize."""
 
 import os
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ NOT_JOINED = (
 
 
 def evidence(environment: Mapping[str, str], group_size: int) -> str | None:
-    """Return what shows that this process is one of several, or None."""
+    """Return the evidence that another launcher started this process as one of several, or None."""
     for name in SIZES:
         size = environment.get(name, "")
         if size.isdecimal() and int(size) > 1:
@@ -29,7 +29,7 @@ def evidence(environment: Mapping[str, str], group_size: int) -> str | None:
 
 @cache
 def warn_once() -> None:
-    """Check a process that Paceline has not started."""
+    """Warn if another launcher, and not Paceline, has started this process as one of several."""
     group_size = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
     if found := evidence(os.environ, group_size):
         script_warnings.warn(NOT_JOINED, found)

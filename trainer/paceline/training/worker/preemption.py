@@ -67,7 +67,7 @@ class Preemption:
             raise self._failure
 
     def leave(self) -> None:
-        """Let the script, which has ended, exit normally."""
+        """Record that the script has ended, so that SIGTERM no longer prevents a normal exit."""
         with self._lock:
             self._leaving = True
 

@@ -1,4 +1,4 @@
-"""A worker's part in `paceline profile`: record its next steps with torch.profiler, and serve the trace."""
+"""The worker's side of `paceline profile`: record the next steps with torch.profiler, and serve the trace."""
 
 import base64
 import gzip

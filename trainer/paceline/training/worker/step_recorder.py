@@ -1,4 +1,4 @@
-"""A worker's part in `paceline check-resume`: record its results, die once as planned, and stop a long script."""
+"""The worker's side of `paceline check-resume`: record results, exit once as planned, and stop a long script."""
 
 import os
 import signal
@@ -104,7 +104,7 @@ class StepRecorder:
                 self._plan.append(KeptValue(kind="state", name=label, value=_digest(entry), worker=self._store.rank))
 
     def _record_inputs(self, module: torch.nn.Module, arguments: tuple[Any, ...]) -> None:
-        """Record the tensors that do not come from trained layers, because a script may call any of its modules."""
+        """Record a module's input tensors that need no gradient. Others come from trained layers, and are not data."""
         if torch.compiler.is_compiling():
             return
         self._called.add(module)

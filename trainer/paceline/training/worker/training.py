@@ -124,7 +124,7 @@ log = logging.getLogger("paceline")
 
 
 class Training:
-    """One worker's part in a training, from the first API call to the end of the script."""
+    """The state of a training in one worker process, from the first API call to the end of the script."""
 
     def __init__(self, launch: ProcessSettings) -> None:
         self.launch = launch

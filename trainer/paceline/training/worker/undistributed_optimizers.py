@@ -37,11 +37,11 @@ class _Sample:
 
 
 class UndistributedOptimizers:
-    """A watch on the model's parameters that no distributed optimizer has.
+    """A checker for optimizers that update a distributed model's parameters without being distributed themselves.
 
-    An optimizer may step them only with the same gradients on all workers. Its steps 1, 2, 4, 8 and so on are compared
-    at the next distributed step, so that the script can still distribute it before then. `live_step` returns the number
-    of distributed steps so far, or None while a resumed script repeats earlier work.
+    Such an optimizer must have the same gradients on all workers. Its steps 1, 2, 4, 8 and so on are compared at the
+    next distributed step, so that the script can still distribute it before then. `live_step` returns the number of
+    distributed steps so far, or None while a resumed script repeats earlier work.
     """
 
     def __init__(self, store: CommonStore, live_step: Callable[[], int | None]) -> None:

@@ -68,7 +68,7 @@ class RingBackend(TrainingBackend):
         self._member.control.abort()
 
     def snapshot_captured(self, with_changes: bool) -> None:
-        """Copy this worker's part of the checkpoint, so that later steps do not change it."""
+        """Copy this worker's part of the checkpoint now, so that later steps do not change it."""
         self._checkpoints.take_parts(with_changes)
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
@@ -289,7 +289,10 @@ class AllReduceBackend(RingBackend):
         return [tensor for number in range(len(self._groups)) for tensor in self._state.untrained(number)]
 
     def for_checkpoint(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Add the optimizers' extra state. It is the same on all workers, so only worker 0 stores it."""
+        """Return the snapshot with the optimizers' extra state.
+
+        It is the same everywhere, so only worker 0 stores it.
+        """
         extras = self._checkpoints.optimizer_extras()
         return replace(snapshot, optimizer_extras=[] if extras and self.launch.ordinal else extras)
 

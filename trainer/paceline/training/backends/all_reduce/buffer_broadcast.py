@@ -220,7 +220,7 @@ class Buffers:
             self._changed = self._group.allreduce([none]), none
 
     def _turn_around(self, small: "_Packed") -> None:
-        """Switch between sending and receiving, because the lowest rank has changed."""
+        """Switch between sending and receiving the buffers, because another worker is now the lowest rank."""
         self._sent = not self._sent
         if self._sent:
             small.pack()

@@ -33,7 +33,7 @@ def collective_mean(group: Any, summands: Sequence[Summand], divisor: int) -> Co
 
 
 class BFloat16Sum:
-    """An in-place sum of float32 values that the library computes in bfloat16."""
+    """An in-place sum of float32 values that the collective backend computes in bfloat16."""
 
     def __init__(self, group: Any, values: torch.Tensor, residual: torch.Tensor) -> None:
         self._values = values
@@ -92,7 +92,7 @@ class QuantizedSum:
 
 
 class SideStreamSum:
-    """A sum that runs to its end in a side stream, beside the backward pass. Its waits must block only that stream."""
+    """A sum that runs in a side stream, in parallel with the backward pass. Its waits block only that stream."""
 
     def __init__(self, stream: Any, device: torch.device, start: Callable[[], Any]) -> None:
         self._module = devices.module(device)

@@ -268,7 +268,7 @@ class Coordinator(ServerShell):
         return PeerLost(self.diagnosis.verdict) if self.diagnosis.verdict else lost(worker)
 
     def survive_loss(self, worker: int, response: Response) -> None:
-        """Have the others leave the broken ring and form a new one."""
+        """Tell the other workers to leave the broken ring and form a new one."""
         assert response is Response.WAIT, "every step of a ring needs all of its workers"
         self.regrouping.lose(worker)
         if worker not in self.membership.dropped:
@@ -290,7 +290,7 @@ class Coordinator(ServerShell):
         return dropped
 
     def _is_training(self, worker: int, since: float) -> bool:
-        """Return True if a worker, disconnected at `since`, is not replaceable alone and seems to be only cut off.
+        """Return True if a worker that disconnected at `since` seems to be still training, and only cut off from here.
 
         Every step of a ring needs all workers, so a later step by the others proves that it is alive. If all workers
         are disconnected, they may be waiting for this process, or their machine may be gone.

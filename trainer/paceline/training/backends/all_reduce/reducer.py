@@ -213,7 +213,10 @@ class Reducer:
         self._received = received if passes < reached else None
 
     def mean_of(self, workers: Sequence[int], own: int) -> None:
-        """Average over only these workers from the next bucket on. Any other worker contributes zeros."""
+        """Average over only `workers` from the next bucket on.
+
+        If this worker (`own`) is not one, it contributes zeros.
+        """
         self._count = len(workers)
         self._adds = own in workers
         self._configure_buckets()
@@ -389,7 +392,7 @@ class Reducer:
         return True
 
     def _second_gradient(self, index: int) -> None:
-        """Stop sending early, because a nested pass produced a second gradient for a parameter.
+        """Stop sending buckets during the backward pass, because a nested pass gave a parameter a second gradient.
 
         The first pass sends nothing early, in order to detect this. Raises UsageError if the bucket was already sent.
         """

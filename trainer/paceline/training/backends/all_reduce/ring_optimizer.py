@@ -90,7 +90,7 @@ class RingOptimizer:
         self.number += 1
 
     def start_counting(self) -> None:
-        """Attribute all reductions so far to earlier steps."""
+        """Mark all reductions so far as belonging to earlier steps, so that the next step needs a new one."""
         self._seen = [reducer.passes for reducer in self.reducers]
 
     def _before(self, _: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:

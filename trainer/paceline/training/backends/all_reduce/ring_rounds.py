@@ -34,7 +34,7 @@ class Summand:
     squares: float = 0.0  # If `watches` is set, the source's sum of squares, without pieces too small to matter.
 
     def watch(self, piece: Any) -> None:
-        """Add a piece of the source to the sum of squares for `is_finite`, before the piece is overwritten."""
+        """Add a piece of the source to the sum of squares that `is_finite` checks. Call this before overwriting it."""
         if self.watches and not _is_below_two(piece):
             values = torch.from_numpy(piece)  # NumPy's dot product would start threads of its own.
             self.squares += torch.dot(values, values).item()
@@ -45,7 +45,10 @@ class Summand:
 
 
 def _is_below_two(piece: Any) -> bool:
-    """Return True if no float has the highest bit of its exponent set. This is cheaper than a dot product."""
+    """Return True if all values have a magnitude below 2, by testing the top exponent bit.
+
+    That is cheaper than a dot product.
+    """
     bits = int(numpy.bitwise_or.reduce(piece.view(f"u{piece.itemsize}")))
     return not bits & (1 << (8 * piece.itemsize - 2))
 

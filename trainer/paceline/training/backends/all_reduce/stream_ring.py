@@ -97,7 +97,7 @@ class StreamRing:
             reduction.end(failure)
 
     def _reduce(self, rounds: Iterator[Round]) -> None:
-        """Advance the rounds by turns. The order depends only on their number, so it is the same on every worker."""
+        """Advance the rounds in turn. The order depends only on their number, so it is the same on every worker."""
         in_flight = deque[tuple[Round, Any]]()
 
         def advance(current: Round) -> None:

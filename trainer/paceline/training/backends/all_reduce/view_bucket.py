@@ -15,7 +15,7 @@ FIXED = "_paceline_fixed"  # An attribute of a gradient, which lasts exactly as 
 
 
 def fix_addresses(parameters: Iterable[torch.Tensor]) -> None:
-    """Mark the parameters' current gradients as not to be moved, because a CUDA graph's replays may write to them."""
+    """Mark the parameters' gradients as fixed in memory, because replays of a CUDA graph may write to them."""
     for parameter in parameters:
         if has_streams(parameter.device) and parameter.grad is not None:
             setattr(parameter.grad, FIXED, True)

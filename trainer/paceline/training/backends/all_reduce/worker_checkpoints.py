@@ -40,7 +40,7 @@ class TrainedState(Protocol):
         """Return a copy of this worker's share of each group, or why there is none, when the snapshot is captured."""
 
     def release(self) -> None:
-        """Drop what was kept for the checkpoint, whose parts are being written."""
+        """Free the copies that were kept for the checkpoint, once its parts are being written."""
 
     def restore_again(self, restored: Restored) -> None:
         """Load the checkpoint again if the script changed the model while it skipped to the saved data position."""

@@ -30,7 +30,7 @@ class LaneReady(Message, frozen=True):
 
 
 class PodWorker(Message, frozen=True):
-    """One worker's part in the mean gradient that its pod pushes."""
+    """One worker's contribution to the mean gradient that its pod pushes."""
 
     early: Annotated[float, msgspec.Meta(ge=0, le=LONGEST_SECONDS)] = 0.0  # Seconds before the pod's last gradient.
     not_finite: int | None = None  # As in `PushEnd`.
@@ -76,7 +76,7 @@ class PushOutcome(Message, frozen=True):
 
 
 class VersionNotice(Message, frozen=True):
-    """Shard 0's unrequested notice of a version: a worker's gradient is stale, or its local steps are wanted."""
+    """An unsolicited notice from shard 0 that a worker's gradient is stale, or that its local steps are needed."""
 
     group: int = msgspec.field(name="pair")
     version: int
@@ -120,6 +120,6 @@ class SquaredNorm(Message, frozen=True):
 
 
 class ServerLost(Message, frozen=True):
-    """The payload of RESCUE."""
+    """The payload of RESCUE, which tells a follower that a server is lost."""
 
     lost: int

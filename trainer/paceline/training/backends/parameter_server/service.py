@@ -311,7 +311,7 @@ class ParameterService(ServerShell):
         super()._leave(worker, incarnation)
 
     def _check_replacements_end(self) -> None:
-        """Warn once if a replacement trains on alone after the others, which were in step with it, have ended."""
+        """Warn once if a replacement keeps training after the other workers, which ran in lockstep, have finished."""
         membership = self.membership
         if self._has_diverged or self.knobs.continues_without_worker or not membership.replacements:
             return

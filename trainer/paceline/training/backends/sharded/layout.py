@@ -18,7 +18,7 @@ PART_OF_THE_WORKERS = (
 class Held(NamedTuple):
     """A tensor to save or restore.
 
-    `number` selects the replica that saves it, or is None if every worker saves its own.
+    `number` selects the replica that saves it, or is None if every worker saves its own copy.
     """
 
     tensor: torch.Tensor
@@ -40,9 +40,10 @@ class Chunk:
 
 
 def data_parallel_ranks(model: torch.nn.Module, rank: int, world_size: int) -> list[int]:
-    """Return the ranks that this worker divides the data with. Raises UsageError if some workers would train apart.
+    """Return the ranks among which the data is divided, including this worker's.
 
-    FSDP2 averages over the workers with different batches. Those of any other mesh dimension compute one batch.
+    These are the workers over which FSDP2 averages gradients. Workers along any other mesh dimension process the same
+    batch. Raises UsageError if the model's mesh covers only some of the workers.
     """
     meshes: list[Any] = [getattr(parameter, "device_mesh", None) for parameter in model.parameters()]
     size = max((mesh.size() for mesh in meshes if mesh is not None), default=1)
@@ -53,7 +54,9 @@ def data_parallel_ranks(model: torch.nn.Module, rank: int, world_size: int) -> l
 
 
 class Layout:
-    """One worker's chunks. They are cached, because the script may destroy its process groups before the last save.
+    """The chunk of each tensor that this worker holds.
+
+    The chunks are cached, because the script may destroy its process groups before the last save.
 
     The constructor raises UsageError if torch is too old.
     """

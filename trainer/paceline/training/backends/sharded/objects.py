@@ -34,9 +34,9 @@ class ModelTensors:
         self._by_mesh = {layout.mesh: key for layout, key in self._by_layout.items()}
 
     def set_aside(self, name: str, state: Any, held: dict[str, Held]) -> Any:
-        """Return a state with references instead of its sharded tensors, and add those to `held`.
+        """Return the state with each sharded tensor replaced by a `ShardReference`, and add those tensors to `held`.
 
-        That includes its copies of the model's ordinary tensors, which another mesh may shard.
+        The state's copies of the model's ordinary tensors are replaced too, because another mesh may shard them.
         """
 
         def refer(path: ValuePath, value: Any) -> Any:
@@ -100,7 +100,10 @@ def has_references(state: Any) -> bool:
 
 
 def _sharded_like(saved: Any, now: Any) -> Any:
-    """Return a saved value. An ordinary tensor that the new mesh shards is split, without communication."""
+    """Return a saved value.
+
+    If it is an ordinary tensor and `now` is sharded, shard it likewise, without communication.
+    """
     are_tensors = isinstance(saved, torch.Tensor) and isinstance(now, torch.Tensor)
     if not (are_tensors and sharding.is_shard(now) and not sharding.is_shard(saved) and saved.shape == now.shape):
         return saved

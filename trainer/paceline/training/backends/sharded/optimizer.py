@@ -125,7 +125,10 @@ class ShardedOptimizer:
             multiply_each(shards, factor.to(shards[0].device))
 
     def _local_gradients(self) -> dict[int, torch.Tensor]:
-        """Return this worker's shard of each gradient, by index. Sequence parallelism leaves some to be summed."""
+        """Return this worker's shard of each gradient, by index.
+
+        With sequence parallelism, some gradients are partial sums, which must first be added up across the workers.
+        """
         gradients = {}
         parameter: Any
         for index, parameter in enumerate(self.parameters):
@@ -170,7 +173,7 @@ def _first_not_finite(squares: torch.Tensor) -> int | None:
 
 
 def _with_own_names(signature: Signature) -> Signature:
-    """Remove wrappers from the names, so that a checkpoint does not depend on them."""
+    """Return the signature with wrapper prefixes removed from its names, so that checkpoints do not depend on them."""
 
     def renamed(infos: tuple[TensorInfo, ...]) -> tuple[TensorInfo, ...]:
         return tuple(replace(info, name=sharding.own_name(info.name)) for info in infos)

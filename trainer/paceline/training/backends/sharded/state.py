@@ -58,7 +58,7 @@ class ShardedState:
         self._buffers = []
 
     def plan(self, group: ShardedOptimizer) -> None:
-        """Work out this worker's chunks of a new group, while the process groups exist."""
+        """Compute and cache this worker's chunks of a new optimizer group, while the process groups still exist."""
         for held in self.model_tensors(group).values():
             self._chunk(held)
 
@@ -85,7 +85,10 @@ class ShardedState:
     def with_shards(
         self, restored: Restored, snapshot: WorkerSnapshot, registered: Mapping[str, Stateful]
     ) -> WorkerSnapshot:
-        """Undo `set_shards_aside` in the current mesh. A module is filled in place. Raises CheckpointDamaged."""
+        """Restore the sharded tensors that `set_shards_aside` removed from a snapshot, using the current mesh.
+
+        A module is filled in place. Raises CheckpointDamaged.
+        """
         held: dict[str, Held] = {}
         allocate = partial(self._patterns().allocate, held=held)
         objects = {
@@ -149,14 +152,14 @@ class ShardedState:
         reader.fill("optimizer", targets(_state_tensors(group)))
 
     def share_with_replicas(self, group: ShardedOptimizer, device: torch.device) -> None:
-        """Send each restored chunk to the workers that hold it too."""
+        """Broadcast each restored chunk to the other workers that hold the same chunk."""
         tensors = self.model_tensors(group) | _state_tensors(group)
         for _, held in sorted(tensors.items()):
             setup.broadcast(held.tensor, self._layout.route(*held), device)
         self._loaded[self._groups.index(group)] = _checksums(tensors)
 
     def restore_again(self, restored: Restored) -> None:
-        """Load the groups again that the script has changed since `restore`."""
+        """Reload from the checkpoint each optimizer group that the script has changed since `restore`."""
         for number, before in [*self._loaded.items()]:
             group = self._groups[number]
             now = _checksums(self.model_tensors(group) | _state_tensors(group))

@@ -40,7 +40,10 @@ class Folder(CheckpointLocation):
         """Do nothing: the writers check a folder together, in paceline/training/checkpoint/storage/folder_probe.py."""
 
     def check_replaceable(self) -> None:
-        """List the folder first: NFS would cache a failed lookup, and hide the manifest that is written later."""
+        """Raise CheckpointTooNew if a newer release saved this checkpoint.
+
+        The folder is listed first, because NFS would cache a failed lookup and hide the manifest that is written later.
+        """
         with suppress(OSError):
             if FILE in self.store.names(""):
                 super().check_replaceable()
@@ -59,7 +62,7 @@ class Folder(CheckpointLocation):
             raise OSError(f"{problems[0]}{others} {waited}. {visibility.SHARE_THE_FOLDER}")
 
     def _write_staged(self, name: str, content: Content, tally: Tally, on_staged: Callable[[], None]) -> None:
-        """Stage the file in its own folder, so that it is written only once."""
+        """Write the file under a temporary name in its final folder, call `on_staged`, and then hash and rename it."""
         with folder_store.replacing(self.path / name) as temporary:
             with folder_store.create(temporary) as file:
                 file.writelines(content.pieces())

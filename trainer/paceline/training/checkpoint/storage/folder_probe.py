@@ -89,7 +89,7 @@ def remove_probes(location: CheckpointLocation) -> None:
 
 
 def _create(root: Path, writer: str) -> Path | None:
-    """Create a probe folder and try it. Return None after a transient error that left none."""
+    """Create a probe folder, test file operations in it, and return it. Return None after a transient error."""
     probe = root / f"{PREFIX}{secrets.token_hex(8)}"
     try:
         with _explained(writer, "write to", root, FIX_WRITE):

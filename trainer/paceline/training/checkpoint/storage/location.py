@@ -36,11 +36,11 @@ Advance = Callable[[int], None]  # Receives the size of each piece that has been
 
 
 def ignore(_: int) -> None:
-    """Ignore progress."""
+    """Do nothing. This is the default progress callback."""
 
 
 class Tally:
-    """The size and checksum of a file, taken from its pieces as they pass."""
+    """A calculator of a file's size and checksum, from the chunks that pass through it."""
 
     file: StoredFile  # Set after the last piece.
 

@@ -46,9 +46,10 @@ def discard_unfinished(root: CheckpointLocation, before: float = math.inf) -> No
 
 
 def problems(location: CheckpointLocation, manifest: Manifest, reads: bool = True) -> list[str]:
-    """Return a message for each missing or corrupt file.
+    """Return a message for each missing or corrupt file of a checkpoint.
 
-    If `reads` is False, use one listing to find what rules out a resume. That may not need the frozen weights.
+    If `reads` is False, check only the sizes and any note of damage in one listing. The frozen weights are then
+    skipped, because a resume may not need them.
     """
     sizes = location.sizes()
     found = size_problems(location, [file for file in manifest.files if reads or FROZEN not in file.name], sizes)

@@ -1,4 +1,4 @@
-"""Waits until files that another machine wrote are visible on this one."""
+"""Wait until files that another machine wrote are visible on this one."""
 
 import os
 import time

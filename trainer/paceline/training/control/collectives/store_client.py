@@ -21,7 +21,10 @@ log = logging.getLogger("paceline")
 
 
 class CallSite(NamedTuple):
-    """The data position of a collective call, used to match a replacement's call to the original one."""
+    """The data position at which the script called a collective.
+
+    It matches a replacement's call to the original one.
+    """
 
     data: str = ""  # The label of its data position.
     in_steps: bool = False  # It is within an epoch.

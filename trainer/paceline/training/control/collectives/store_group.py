@@ -158,7 +158,7 @@ class StoreGroup(dist.ProcessGroup):
 
 
 class _Done:
-    """The handle of a collective that has completed."""
+    """A work handle for a collective that has already completed."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         del timeout
@@ -169,7 +169,7 @@ class _Done:
 
 
 class _NoRendezvous(dist.Store):  # type: ignore[name-defined,misc]
-    """The store of the default group. Only another backend's group would use it."""
+    """A placeholder store for the default group. It raises UsageError if another backend's group tries to use it."""
 
     def set(self, *_: Any) -> NoReturn:
         raise UsageError(NO_GROUPS)

@@ -59,7 +59,7 @@ class ProgressWatch:
 
     @property
     def _has_hidden_waits(self) -> bool:
-        """Return True if any call of torch may wait for other workers: in a script's collectives, or on a device."""
+        """Return True if any torch call may wait for other workers, as in an unmodified script or a ring on GPUs."""
         return self._is_unmodified or (self._launch.spec.ring and self._clock.is_on_device)
 
     @property

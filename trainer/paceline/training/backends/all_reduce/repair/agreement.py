@@ -20,7 +20,7 @@ class Content(StrEnum):
 
 @dataclass(frozen=True)
 class Shares:
-    """One worker's progress in its data. `divides` says whether the data can be resharded here."""
+    """One worker's progress in its data. `divides` is True if the data can be resharded at this point."""
 
     divides: bool
     members: list[int]  # The workers that share the data.
@@ -33,7 +33,7 @@ class Shares:
 
 @dataclass(frozen=True)
 class Resharding:
-    """A resharding of the data, which takes effect `after` this many reductions."""
+    """A planned redistribution of the data among the workers, which takes effect after `after` reductions."""
 
     after: int
     members: list[int]  # The workers that share the data afterwards.
@@ -129,7 +129,7 @@ class Agreement:
         return Resharding(passes + shares.under_way, members, shares.members, lost)
 
     def divided_between(self) -> list[int]:
-        """Return the workers that shared the data when the ring broke, or nothing if it cannot be resharded."""
+        """Return the workers that shared the data when the ring broke, or an empty list if it cannot be resharded."""
         newest = self._newest_shares()
         return [] if newest is None else newest[1].members
 
@@ -145,7 +145,7 @@ class Agreement:
         return max(candidates, key=lambda position: (position[0], position[1].under_way, len(position[1].lost)))
 
     def _is_sharded_among_present(self, shares: Shares) -> bool:
-        """Return True if the data is shared by the present workers, or will be once this worker has caught up."""
+        """Return True if the data is divided among exactly the present workers, or will be after a resharding."""
         here = sorted([*self._known, *self._replacements])
         return (not shares.lost and shares.members == here) or shares.perhaps == self.divided_between() == here
 

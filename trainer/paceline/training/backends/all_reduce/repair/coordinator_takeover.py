@@ -46,7 +46,7 @@ class ReturningWorkers:
         self._met: float | None = None  # When the first worker that had completed the rendezvous reconnected.
 
     def after_journal(self, handler: Handler, waits_for_all: bool = False) -> Handler:
-        """Wrap `handler` so that a worker first replays its journal and, optionally, waits for the others' too."""
+        """Wrap `handler` so that a worker first replays its journal and, optionally, waits for all other journals."""
 
         def serve(channel: Channel, hello: Header, request: dict[str, Any]) -> None:
             if self._waits:

@@ -105,7 +105,7 @@ class DataShares:
         return replace(shares, perhaps=found.members)
 
     def catch_up(self, members: list[int]) -> bool:
-        """Apply the unconfirmed resharding if the others have, and return True if so."""
+        """Apply an unconfirmed resharding if `members` shows that the other workers have, and return True if so."""
         unsure = self._unsure
         self._unsure = None
         if unsure is None or not unsure.members == members != self._members:

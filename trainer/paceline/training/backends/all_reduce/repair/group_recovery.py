@@ -192,7 +192,8 @@ class GroupRecovery:
     def verify_rejoin(self) -> None:
         """Check, at a replacement's first reduction, that its state equals the others'. Raises PeerLost.
 
-        This catches a script that changes the weights between the batch request and here, and so changed them twice.
+        This catches a script that changes the weights between the batch request and the reduction, because the
+        replacement would apply that change a second time.
         """
         received = self._to_verify
         if received is None:

@@ -197,7 +197,10 @@ class Regrouping:
             return set(range(self._membership.world_size)) - arrived.keys() - self._membership.dropped
 
     def is_dispensable(self, worker: int) -> bool:
-        """Return True if the others can finish without this lost worker. The lowest rank is needed for the weights."""
+        """Return True if the others can finish without this lost worker.
+
+        They need the lowest rank, which writes the weights.
+        """
         with self._membership.changed:
             return worker in self._membership.dropped and worker != min(self._ring)
 
@@ -218,7 +221,7 @@ class Regrouping:
             return {*self._meeting.arrivals} if self._meeting.is_complete else set()
 
     def lose(self, worker: int) -> None:
-        """Retire the newest group's keys if it includes this lost worker, so that workers still forming it regroup."""
+        """Remove the newest group's keys if it includes this lost worker, so workers still forming it start over."""
         with self._membership.changed:
             if worker in self.members():
                 self._retire(self._meeting.generation)
@@ -226,7 +229,7 @@ class Regrouping:
     def lacks_only_lost(self) -> bool:
         """Return True if all workers that the rendezvous waits for have left or are lost.
 
-        Only then is it known whether their data can be resharded.
+        Only then is it known whether the data can be resharded.
         """
         with self._membership.changed:
             return self.waits_for() <= self._membership.absent()

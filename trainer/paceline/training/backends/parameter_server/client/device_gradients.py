@@ -19,7 +19,7 @@ COLUMNS = 251  # Sums per fingerprint. It is a prime, so that the elements of a 
 
 
 class Checked(NamedTuple):
-    """The result of checking gradients: whether any has changed, and the parameters whose gradients are not finite."""
+    """The result of checking gradients: whether any has changed, and which parameters have non-finite ones."""
 
     has_changed: bool
     not_finite: list[int]

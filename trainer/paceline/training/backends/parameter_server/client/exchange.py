@@ -94,7 +94,7 @@ ONE_GRADIENT = LocalRound()
 
 @dataclass(frozen=True)
 class PendingPush:
-    """A push in flight: its commits, the script's changes that it carries, and when sending began."""
+    """A push in flight: its commits, the script's parameter changes that it carries, and when sending began."""
 
     commits: Sequence[Commit]
     changed: Changed
@@ -464,7 +464,8 @@ class Exchange:
     def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
         """Discard the state that a replacement's script has loaded, because the servers' state is newer.
 
-        Return the indexes of the parameters that have no valid gradient.
+        Return the indices of the parameters without a valid gradient: all of them if the script changed any weights,
+        and otherwise `absent`.
         """
         log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
         self._state.drop()

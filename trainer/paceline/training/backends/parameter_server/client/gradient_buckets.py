@@ -36,7 +36,9 @@ WATCHED_STEPS = 2  # Steps that are checked for clipping, in order to warn about
 
 
 class Stamp:
-    """A fingerprint of some gradients. It references them, so that no other tensor can reuse their identity.
+    """A fingerprint of some gradients, which shows later whether they have changed.
+
+    It holds references to them, so that no other tensor can reuse their identity.
 
     `pieces` is their own memory, if they are contiguous. Values are compared only for gradients on the CPU.
     """
@@ -215,7 +217,10 @@ class GradientBuckets:
         self._send(*key, pieces, self._device.transfers)
 
     def _examine(self, key: BucketKey, slices: list[Flat | None]) -> None:
-        """Check that a bucket is finite. This is done before sending, which would compete for the GIL."""
+        """Record a bucket's first non-finite gradient, if any.
+
+        Sending would compete for the GIL, so this is done first.
+        """
         if self._checks:
             not_finite = first_not_finite(slices)
             self._not_finite[key] = None if not_finite is None else self._buckets[key].slices[not_finite].parameter

@@ -16,7 +16,7 @@ Residuals = dict[tuple[int, int], torch.Tensor]  # By bucket and position. They 
 
 
 class GradientEncoder:
-    """The residuals of the buckets in `codecs`."""
+    """An encoder that keeps the residual of each bucket in `codecs` from one step to the next."""
 
     def __init__(self, codecs: Mapping[int, BucketCodec]) -> None:
         self._codecs = codecs

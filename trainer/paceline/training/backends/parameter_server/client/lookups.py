@@ -171,7 +171,10 @@ class _Differentiable(torch.autograd.Function):
 
 
 def start_reading_ids(name: str, ids: torch.Tensor, rows: int, readbacks: Readbacks) -> Callable[[], Ids]:
-    """Return a function that returns a flat copy of a table's ids. Both raise UsageError for invalid ones."""
+    """Return a function that returns a flat copy of a lookup's ids.
+
+    This call or that function raises UsageError for invalid ids.
+    """
     if not isinstance(ids, torch.Tensor) or ids.dtype not in (torch.int32, torch.int64) or ids.is_nested:
         found = ids.dtype if isinstance(ids, torch.Tensor) and not ids.is_nested else type(ids).__name__
         raise UsageError(f"the ids for {name} must be a plain tensor of int64 or int32, not {found}")
@@ -181,7 +184,10 @@ def start_reading_ids(name: str, ids: torch.Tensor, rows: int, readbacks: Readba
 def start_reading_lengths(
     name: str, ids: torch.Tensor, offsets: torch.Tensor | None, include_last_offset: bool, readbacks: Readbacks
 ) -> tuple[int, Callable[[], Ids]]:
-    """Return an EmbeddingBag's number of bags, and a function that returns their sizes. Both raise UsageError."""
+    """Return an EmbeddingBag's number of bags, and a function that returns their sizes.
+
+    This call or that function raises UsageError for invalid offsets.
+    """
     if ids.dim() == 2 and offsets is None:
         return len(ids), partial(numpy.full, len(ids), ids.shape[1])
     if ids.dim() != 1 or offsets is None or offsets.dim() != 1:

@@ -23,7 +23,7 @@ class Targets:
         self.transfers: Sequence[Any] = ()  # The device events that end the latest copies.
 
     def refresh(self) -> None:
-        """Follow parameters whose memory was replaced, for example by model.to()."""
+        """Update the targets of parameters whose memory was replaced, for example by model.to()."""
         moved = {index: p for index, p in enumerate(self._parameters) if p.data_ptr() != self._addresses[index]}
         self._flat |= _flat(moved)
         for index, parameter in moved.items():

@@ -19,7 +19,7 @@ class Gradients(Protocol):
         """Start or stop accumulating gradients locally."""
 
     def set_replaying(self, is_replaying: bool) -> None:
-        """Start or stop a stretch of steps that do not count."""
+        """Set whether steps are being replayed. The gradients of replayed steps do not count."""
 
 
 class SessionExchange(OptimizerGroup, Protocol):
@@ -38,7 +38,7 @@ class SessionExchange(OptimizerGroup, Protocol):
 
     @property
     def skips_step(self) -> bool:
-        """Return True if the next step does not count."""
+        """Return True if the next step is only replayed, and sends nothing."""
 
     @property
     def traffic(self) -> tuple[int, int]:
@@ -57,4 +57,4 @@ class SessionExchange(OptimizerGroup, Protocol):
         """Fetch the servers' parameters again."""
 
     def leave(self) -> None:
-        """Send what the servers lack, and disconnect."""
+        """Send any changes that the servers do not have yet, and disconnect."""

@@ -82,7 +82,7 @@ class PushAnswer:
 
 @dataclass
 class Commit:
-    """The end of a push or join: what is sent after the buckets, and the future for the answer."""
+    """The message that ends a push or join, which is sent after the buckets, with a future for the server's answer."""
 
     header: Header
     payload: PushEnd | None  # None for a join, and for a request for the optimizer state.

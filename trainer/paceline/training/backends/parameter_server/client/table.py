@@ -52,7 +52,7 @@ OPTIONS = (
 
 
 class TableOwner(Protocol):
-    """The tables of one optimizer."""
+    """The interface through which a `Table` batches its lookups with the other tables of its optimizer."""
 
     readbacks: Readbacks
 
@@ -63,11 +63,11 @@ class TableOwner(Protocol):
         """Complete all deferred lookups."""
 
     def piece_rows(self, table: int) -> int:
-        """Return the rows in one piece of a whole table."""
+        """Return how many rows go into each chunk when a whole table is transferred."""
 
 
 class Table:
-    """Table `number` of its owner. Creating it replaces the module's weight with a `RemoteWeight`.
+    """An embedding table on the servers. Creating it replaces the module's weight with a `RemoteWeight`.
 
     Gradients accumulate on the host until the script clears them, as they would in `weight.grad`.
 
@@ -109,7 +109,7 @@ class Table:
         self._warn_once = script_warnings.WarnOnce()
 
     def start_reading(self, ids: torch.Tensor) -> Callable[[], Ids]:
-        """Return a function that returns a flat copy of the ids. Only that function waits for a device."""
+        """Start copying the ids to the host, and return a function that waits for the flat copy and returns it."""
         return lookups.start_reading_ids(self.name, ids, self.rows, self._owner.readbacks)
 
     def embedding(self, ids: torch.Tensor, weight: torch.Tensor, **options: Any) -> torch.Tensor:
@@ -137,7 +137,10 @@ class Table:
         )
 
     def select(self, weight: torch.Tensor, index: Any) -> torch.Tensor:
-        """Pull only the rows that an index needs, if it starts with ids, a number or a slice."""
+        """Return `weight[index]`.
+
+        If the index starts with ids, a number or a slice, pull only the rows that it needs.
+        """
         self._write_slice_back()
         if self._held is not None and not (weight.requires_grad and torch.is_grad_enabled()):
             return self._held[index]
@@ -183,11 +186,14 @@ class Table:
         return torch.empty(self.weight.shape, dtype=self.weight.dtype, device="meta")
 
     def watch(self, view: torch.Tensor) -> None:
-        """Notice writes through a view of the held rows."""
+        """Track writes through a view of the locally held rows."""
         self._views.append((view, versions([view])))
 
     def changed_ids(self) -> Ids:
-        """Return the rows to which the script has given other values. A converted table, as for an export, has none."""
+        """Return the ids of the rows that the script has changed.
+
+        The result is empty if the table was converted to another dtype, as for an export.
+        """
         self._write_slice_back()
         is_written = self._is_written or any(versions([view]) != first for view, first in self._views)
         if self._held is None or not is_written or self._held.dtype != self._dtype or self._held.is_meta:
@@ -235,7 +241,10 @@ class Table:
         self._new_gradients = []
 
     def gradient_rows(self) -> list[Rows]:
-        """Return the parts of the gradient, in which ids may repeat. There are none if the table has no gradient."""
+        """Return the gradient as a list of `Rows`, in which ids may repeat.
+
+        The list is empty if there is no gradient.
+        """
         parts = [Rows(ids, read()) for ids, read in self._new_gradients]
         if self._gradient is None:
             return parts

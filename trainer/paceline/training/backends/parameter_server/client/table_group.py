@@ -141,7 +141,7 @@ class TableGroup:
         self._pending.fetch()
 
     def piece_rows(self, table: int) -> int:
-        """Return the rows in one piece of a whole table."""
+        """Return how many rows go into each chunk when a whole table is transferred."""
         return self._layout.piece_rows(table)
 
     def start(self, lookups: Sequence[Lookup]) -> list[Found]:
@@ -166,7 +166,7 @@ class TableGroup:
         return found
 
     def wait(self, found: Sequence[Found]) -> None:
-        """Wait for the result of `start`. Raises PeerLost."""
+        """Wait for the rows that `start` has requested. Raises PeerLost."""
         for pull in {each.pull for each in found}:
             seconds, latency = pull.wait()
             self.oldest_version = min(self.oldest_version, pull.version)
@@ -209,7 +209,10 @@ class TableGroup:
             yield from self._layout.assignments(number, self.tables[number].whole(), ordinal, ids)
 
     def set_version(self, version: int, keeps_prefetched: bool) -> None:
-        """Start the next step. After a rejection it gets fresh rows, or it might be too stale as well."""
+        """Set the parameter version for the next step.
+
+        After a rejected step, prefetched rows are dropped, because they might make the next step stale too.
+        """
         self._version = self.oldest_version = version
         self.server_seconds.clear()
         self._prefetched = list(self._prefetching) if keeps_prefetched else []

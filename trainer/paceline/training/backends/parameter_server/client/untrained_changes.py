@@ -48,7 +48,7 @@ class UntrainedChanges:
         self._left_out |= {number for number, tensor in indexed if tensor is not None and tensor in trained}
 
     def tracked(self, numbers: Iterable[int]) -> list[torch.Tensor]:
-        """Return these tensors, without those that are gone or that another optimizer trains."""
+        """Return the tensors with these indices, except those that were removed or that another optimizer trains."""
         tensors = self.current()
         return [tensor for n in numbers if n not in self._left_out and (tensor := tensors[n]) is not None]
 
@@ -61,7 +61,7 @@ class UntrainedChanges:
         return self.start_comparison()()
 
     def start_comparison(self) -> Callable[[], list[int]]:
-        """Return a function that returns `changed()`. Only that function waits for a device."""
+        """Start looking for changes, and return a function that waits for the device and returns `changed()`."""
         if not self._slots:
             return list
         read = self._watcher.start_comparison()
@@ -72,13 +72,16 @@ class UntrainedChanges:
         return sorted(self._moving.union(found, self._missed, self._unsent or ()))
 
     def find_missed(self) -> set[int]:
-        """Return the changed tensors that sampling has missed. They are sent next, and then compared in full."""
+        """Return the indices of changed tensors that the sampled comparison has missed.
+
+        These tensors are sent next, and are compared in full from then on.
+        """
         self._missed |= self._full.changes(self._watcher.compared_whole)
         self._watcher.compare_whole(self._missed)
         return self._missed
 
     def unsent(self) -> set[int]:
-        """Return the indices of the tensors with changes never sent, as after an earlier stage's last step."""
+        """Return the indices of the tensors with unsent changes, as after an earlier stage's last step."""
         return self.find_missed().union(self._watcher.changes().certain)
 
     def changed_at_the_end(self) -> list[int]:
@@ -94,7 +97,7 @@ class UntrainedChanges:
         self._watcher.reset()
 
     def install(self, given: Mapping[int, Data]) -> None:
-        """Set tensors to another worker's values, and make the result the baseline."""
+        """Copy another worker's values into the tensors, and use the result as the baseline for detecting changes."""
         if not self._slots:
             return
         if self._unsent is not None:

@@ -43,7 +43,7 @@ class LocalStepsBackend(ServerSession[LocalExchange]):
             self._publish(step, 0, state)
 
     def leave(self) -> None:
-        """Leave the training, with a warning if the script never held the model that includes its last steps."""
+        """Leave the training. Warn if the script never received the merged model that includes its last steps."""
         steps = self.exchanges[0].unmerged_steps
         if steps and self.launch.ordinal == 0 and self.launch.world_size > self.learner_size:
             script_warnings.warn(UNMERGED, steps)

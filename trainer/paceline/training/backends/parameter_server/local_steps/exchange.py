@@ -50,7 +50,7 @@ log = logging.getLogger("paceline")
 
 @dataclass(frozen=True)
 class PendingMerge:
-    """A push whose answer is installed `steps` steps later, and the leader's parameters from when it was sent."""
+    """A push whose answer is installed `steps` steps later, with the leader's parameters at the time of the push."""
 
     push: PendingPush
     parameters: Sequence[torch.Tensor] = ()
@@ -234,9 +234,9 @@ class LocalExchange:
         return last
 
     def end_round(self) -> bool:
-        """Merge the steps since the last exchange and install the result. Return False if that was not done.
+        """Merge the steps since the last exchange and install the result. Return False if nothing was merged.
 
-        Weights that the script has loaded after its last step stay, and `leave` sends them.
+        If the script has loaded weights after its last step, they are not overwritten, and `leave` sends them.
         """
         if not (self._round_steps or self._pending_merge):
             return False
@@ -356,7 +356,10 @@ class LocalExchange:
         return self._exchange.traffic
 
     def _merge(self, partial: bool, waits: bool) -> LastStep:
-        """Push the round's change. Unless it `waits`, the worker may continue before the answer is installed."""
+        """Push the round's parameter change to the servers.
+
+        If `waits` is False, the worker may continue training before the answer is installed.
+        """
         self._clock.enter("encode")
         if not trains_exactly(self.optimizer, self.parameters):
             raise UsageError(ADDED_LATE)
@@ -448,7 +451,7 @@ class LocalExchange:
         return [*self.parameters, *(table.get(key) for table, key in self._buffers)]
 
     def _anchored(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield each anchor with its tensor. A tensor that the script has removed counts as unchanged."""
+        """Yield (anchor, current tensor) pairs. For a tensor that the script has removed, yield its anchor twice."""
         for anchor, tensor in zip(self._anchor, self._tensors(), strict=self._is_leader):
             yield anchor, anchor if tensor is None else tensor
 
@@ -498,7 +501,7 @@ def merging_optimizer(
 
 
 def averaged_buffers(group: ModelAndOptimizer) -> list[TensorSlot]:
-    """Return where the buffers are that this group merges."""
+    """Return the slots of the model's buffers that are averaged across workers."""
     model = uncompiled(group.model)
     return [slot_of(model, name) for name, _ in _averaged(model)]
 
@@ -511,7 +514,10 @@ def _not_averaged(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 
 def _averaged(model: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
-    """Return the buffers that may follow the data, like BatchNorm's: persistent and finite, which a mask may not be."""
+    """Return the names and values of the buffers to average across workers, such as BatchNorm's statistics.
+
+    These are the persistent, finite floating-point buffers. A mask with infinities is left out.
+    """
     model = uncompiled(model)
     kept = [entry for entry in model.named_buffers() if entry[0] not in transient_buffers(model)]
     real = [(name, entry) for name, entry in kept if str(entry.dtype).removeprefix("torch.") in TRAINABLE]

@@ -43,7 +43,7 @@ class LearnerGradients:
         self._reducer.pause(is_paused or self.is_replaying)
 
     def set_replaying(self, is_replaying: bool) -> None:
-        """Start or stop a stretch of steps that do not count."""
+        """Set whether steps are being replayed. The gradients of replayed steps do not count."""
         if self.is_replaying and not is_replaying:
             self._reducer.forget()
         self.is_replaying = is_replaying
@@ -95,7 +95,7 @@ class LearnerExchange:
         return (0, 0) if self._own is None else self._own.traffic
 
     def step(self, local: LocalRound, changed: Changed) -> LastStep:
-        """Exchange, and install the result."""
+        """Exchange this round's changes with the servers, and install the result."""
         return self._broadcast_result(None if self._own is None else self._own.step(local, changed))
 
     def push(self, local: LocalRound) -> PendingPush:
@@ -106,7 +106,7 @@ class LearnerExchange:
         return self._own.push(local._replace(weight=weight))
 
     def take(self, push: PendingPush) -> LastStep:
-        """Wait for the result and install it."""
+        """Wait for the servers' answer to a push, and install the parameters."""
         return self._broadcast_result(None if self._own is None else self._own.take(push))
 
     def replace_lost_worker(self, number: int, reached: int) -> None:

@@ -17,7 +17,7 @@ log = logging.getLogger("paceline")
 
 
 class WorkerRounds:
-    """One worker's rounds. A learner's processes share the state of their leader."""
+    """The object that saves and restores one worker's local-step state. A learner's processes share their leader's."""
 
     def __init__(self, exchange: LocalExchange, script: ScriptState, rank: int, is_leader: bool) -> None:
         self._exchange = exchange
@@ -41,7 +41,7 @@ class WorkerRounds:
         return self._exchange.end_round()
 
     def add_to(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Add the optimizer state and the open round."""
+        """Add the optimizer state and the unfinished round to a snapshot."""
         if not self._is_leader:
             return snapshot
         state = capture_optimizer(self._exchange.optimizer)

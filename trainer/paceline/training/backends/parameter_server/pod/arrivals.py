@@ -14,7 +14,10 @@ POLL_SECONDS = 0.1  # How often a wait checks whether a connection has failed.
 
 
 class ArrivingTargets(Targets):
-    """The leader's targets. The connections' threads count what they store, and the training thread waits for it."""
+    """The leader's receive buffers, with a count of each parameter's elements that have arrived.
+
+    The connections' threads update the count, and the training thread waits on it.
+    """
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         super().__init__(parameters)

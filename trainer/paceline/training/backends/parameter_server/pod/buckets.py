@@ -25,7 +25,7 @@ from paceline_core.updates.buckets import Slice
 
 @dataclass(frozen=True)
 class _HostSum:
-    """A sum on the CPU, for which a connection's thread waits as it does for a device's event."""
+    """A sum in progress on the CPU. It has a `synchronize` method, so that it can be awaited like a device event."""
 
     work: Any
     total: torch.Tensor
@@ -56,9 +56,10 @@ class PodBuckets(GradientBuckets):
         self._begin_step(())
 
     def end_step(self, is_outdated: bool, absent: Collection[int]) -> bool:
-        """Sum the buckets again if any process's were outdated. Returns True if some were too late to be sent.
+        """End the step, and return True if some buckets were too late to be sent.
 
-        `absent` are the parameters that lacked a gradient in any process.
+        If `is_outdated` is True, a process has changed its gradients since they were summed, and all buckets are summed
+        again. `absent` are the parameters that lacked a gradient in any process.
         """
         if is_outdated:
             self.overlap = False

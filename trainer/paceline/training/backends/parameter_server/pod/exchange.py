@@ -48,7 +48,7 @@ CHANGED_ALONE = (
 
 
 class _Note(Message, frozen=True):
-    """One process's description of its step."""
+    """The summary of its step that each process of a pod shares with the other processes."""
 
     push: PushEnd  # Without the optimizer's settings.
     untrained: Sequence[int]  # The frozen parameters and buffers that it has changed.
@@ -206,7 +206,10 @@ class PodExchange(Exchange):
 
 
 def _check_same_model(learner: Learner, rank: int, signature: Signature) -> None:
-    """Raise ModelMismatch before a collective meets tensors of different sizes. The servers compare the leaders."""
+    """Raise ModelMismatch if this process's model differs from its leader's, before a collective can fail on that.
+
+    The servers compare the leaders' models.
+    """
     leaders = Signature.from_json(json.loads(learner.broadcast_bytes(json.dumps(signature.to_json()).encode())))
     if difference := leaders.difference(signature):
         raise ModelMismatch(f"worker-{rank} trains a different model from worker-{learner.ranks[0]}: {difference}")

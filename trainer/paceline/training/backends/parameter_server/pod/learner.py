@@ -36,7 +36,7 @@ REQUESTS_PER_GROUP = 1 << 20  # Far more than the store requests with which one 
 
 
 class Learner:
-    """One process of a learner, for one optimizer group.
+    """One process's connection to the other processes of its learner, for one optimizer group.
 
     If another process is lost, it raises PeerLost or torch.distributed's RuntimeError.
     """
@@ -71,7 +71,7 @@ class Learner:
 
     @cached_property
     def _gradients(self) -> "_Gradients":
-        """Return the group for the means that all processes get. The first call connects them."""
+        """Return the process group for averaging gradients within the pod. The first call connects the processes."""
         gradients = _Gradients(self._tensor_group, _give_up, self._limit)
         if self.device == CPU:
             star = connect(self._rank, self.size, HERE, self._store, "first", self._connect_timeout, self._limit)
@@ -85,7 +85,7 @@ class Learner:
         return Reducer(self._parameters, names, self._sparse, self._gradients, waits, policy, gradients.overlap)
 
     def buffers(self) -> Buffers:
-        """Create the broadcast of the leader's buffers."""
+        """Create the `Buffers` object that broadcasts the leader's buffers."""
         return Buffers(self._model, self._gradients, self._parameters[0].device)
 
     def sum_to_leader(self, tensor: torch.Tensor) -> Any:
@@ -121,7 +121,7 @@ class Learner:
         return [rank for rank in self.ranks if self._store.check([f"ended-{rank}"])]
 
     def decide(self, ask: Callable[[], int]) -> int:
-        """Return, in every process, the number that the leader computes."""
+        """Call `ask` in the leader only, and return its result in every process."""
         tensor = torch.tensor([ask() if self.is_leader else 0], dtype=torch.int64, device=CPU)
         self._group.broadcast(tensor, 0).wait()
         return int(tensor.item())
@@ -179,5 +179,5 @@ def batches(tensors: Sequence[torch.Tensor], nbytes: int) -> list[range]:
 
 
 def _give_up(error: RuntimeError) -> None:
-    """Do not recover, because a learner is replaced as a whole."""
+    """Raise the error instead of recovering, because a learner is replaced as a whole."""
     raise error

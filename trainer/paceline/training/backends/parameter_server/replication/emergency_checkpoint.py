@@ -19,7 +19,7 @@ from paceline_core.lifecycle.launch import ProcessSettings
 
 @dataclass(frozen=True)
 class WorkerStates:
-    """The worker state that the lowest surviving server has."""
+    """The workers' snapshots and shared values, as the lowest surviving server has them."""
 
     snapshots: SnapshotStore
     left: Mapping[int, bytes]  # The final states of finished workers.

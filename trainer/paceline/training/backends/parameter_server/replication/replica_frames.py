@@ -25,25 +25,25 @@ from paceline_core.errors import ProtocolError
 
 
 class Replica(Message, frozen=True, tag_field="what"):
-    """The payload of a REPLICA frame."""
+    """The base class of the payloads of REPLICA frames."""
 
 
 class WholeShard(Replica, frozen=True, tag="all"):
-    """One optimizer group's whole shard."""
+    """A message that announces a full copy of one optimizer group's shard."""
 
     group: int = msgspec.field(name="pair")
     version: int
 
 
 class SharedState(Message, frozen=True):
-    """The state that all workers share, which shard 0 holds."""
+    """A message with the state that all workers share, which shard 0 holds."""
 
     firsts: dict[str, str] | None  # Worker 0's first values, or None if they are unchanged.
     unrepeatable: bool  # The workers' steps cannot be replayed from their snapshots.
 
 
 class ShardUpdate(Replica, frozen=True, tag="update"):
-    """The update to a shard's next version. See `PreparedUpdate` and `Changes`."""
+    """A message that announces the update to a shard's next version. See `PreparedUpdate` and `Changes`."""
 
     group: int = msgspec.field(name="pair")
     version: int
@@ -60,7 +60,7 @@ class ShardUpdate(Replica, frozen=True, tag="update"):
 
 
 class SnapshotCopy(Replica, frozen=True, tag="place"):
-    """A worker's snapshot, from shard 0."""
+    """A message from shard 0 that announces a worker's snapshot."""
 
     worker: int
     incarnation: int
@@ -69,7 +69,7 @@ class SnapshotCopy(Replica, frozen=True, tag="place"):
 
 
 class WorkerLeft(Replica, frozen=True, tag="left"):
-    """A worker's final state, from shard 0."""
+    """A message from shard 0 that announces a worker's final state."""
 
     worker: int
 

@@ -1,4 +1,4 @@
-"""One server's part in replicating shards, and in saving a lost server's shard.
+"""Replicate a server's shard on the next server, and save the shard of a lost server from its replica.
 
 A lost server still causes a full restart, which reuses the resume path. Joining in place would save only startup time,
 and would have to move the update order, membership and every connection to a new process.

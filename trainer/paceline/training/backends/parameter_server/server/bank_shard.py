@@ -19,7 +19,7 @@ Records = NDArray[numpy.void]  # Rows as opaque elements, which NumPy gathers an
 
 
 class Column:
-    """The weights, or one tensor of the optimizer's state."""
+    """The rows of one tensor of a bank: either the weights, or one tensor of the optimizer's state."""
 
     def __init__(self, rows: int, width: int, dtype: torch.dtype) -> None:
         self._record = numpy.dtype((numpy.void, width * dtype.itemsize))
@@ -30,7 +30,7 @@ class Column:
         self.values = self.as_tensor(self.records)
 
     def as_tensor(self, records: Records) -> torch.Tensor:
-        """Return a view of at least one of this column's rows."""
+        """Return a tensor that views `records`, which must hold at least one row."""
         return torch.frombuffer(records, dtype=self._dtype).view(-1, self._width)
 
     def gather(self, ids: Ids, out: Records | None = None) -> Records:
@@ -43,7 +43,7 @@ class Column:
 
 
 class BankShard:
-    """The stripes of a bank that belong to server `ordinal` of `servers`."""
+    """The part of a bank of embedding tables that server `ordinal` of `servers` holds, with its optimizer state."""
 
     def __init__(
         self, bank: Bank, ordinal: int, servers: int, optimizer: RowOptimizer, settings: Mapping[str, Any]

@@ -112,7 +112,7 @@ class ShardCheckpoints(CheckpointController):
         return (*actions, Save(step, len(groups), asks=True, last=last))
 
     def _has_all(self, actions: Sequence[Action]) -> bool:
-        """Return True unless the update lacks a worker that is waited for, as when a replacement catches up alone.
+        """Return False if the update lacks a push from a required worker, as when a replacement catches up alone.
 
         The others would send their states for a later step, which a checkpoint taken now would not contain.
         """

@@ -218,9 +218,9 @@ class Executor:
             log.warning("worker-%d's changes after its last step are not saved: other workers made more steps", worker)
 
     def _max_trailing_updates(self) -> int:
-        """Return how many updates may follow a worker's last step if it ends together with the others.
+        """Return how many updates may follow a worker's last step, if all workers end at about the same time.
 
-        Each worker may have two left: one in flight, and its last.
+        Each worker may have two pushes left: one in flight, and its last one.
         """
         return 0 if self.rules.reads_parameters else 2 * len(self.outcomes.latest)
 
@@ -342,7 +342,10 @@ class Executor:
         self._observe(Update(action.version, began, ended, began - ordered, arrived))
 
     def _counted(self, pushes: dict[int, Push]) -> dict[int, Push]:
-        """Return the pushes to apply: none if one is non-finite, or with local steps only the finite ones."""
+        """Return the pushes to apply.
+
+        If any is non-finite, that is none of them or, with local steps, the finite ones.
+        """
         finite = {worker: push for worker, push in pushes.items() if push.applicable}
         return finite if self._merging or len(finite) == len(pushes) else {}
 
@@ -438,7 +441,7 @@ class Executor:
             raise _unreported(worker, self.shard.signature.parameters[parameter].name, pushes)
 
     def _sent_by(self, worker: int, incarnation: int | None = None) -> dict[int, Data]:
-        """Pop the untrained tensors that a worker sent. Returns none if they are not from the given `incarnation`."""
+        """Remove and return the untrained tensors that a worker sent, or {} if another incarnation sent them."""
         sender, tensors = self._sent_untrained.pop(worker, (0, {}))
         return tensors if incarnation in (None, sender) else {}
 
@@ -537,7 +540,11 @@ def _unreported(worker: int, name: str, pushes: Mapping[int, Push]) -> NotFinite
 
 
 def _changes(worker: int, push: Push, untrained: Mapping[int, Data], newest: bool) -> Changes:
-    """Return a push's changes. Uncertain ones are left out if others have updated the parameters since."""
+    """Return the script's changes that a push carries.
+
+    If other workers have updated the parameters since (`newest` is False), include only the parameters that certainly
+    changed.
+    """
     state = push.state if push.loaded else None
     return Changes(worker, push.changed if newest else push.certain, push.values, state, untrained)
 

@@ -22,7 +22,7 @@ def not_finite(executor: Executor) -> str | None:
 
 
 def folder(executor: Executor, launch: ProcessSettings) -> Path | None:
-    """Return where this shard's weights go, or None. All servers decide alike, by the size of the whole model."""
+    """Return the folder for this shard's weights, or None. All servers make the same choice, from the model's size."""
     signature = executor.shard.signature
     return weights.final_folder(launch, sum(info.nbytes for info in (*signature.trained, *signature.untrained)))
 

@@ -120,7 +120,7 @@ class Lane:
         self._pulled_rows = ReusedBuffer()
 
     def sink(self, header: Header) -> Sink | None:
-        """Return where a frame of tensor data goes, or None if it repeats a push that is complete."""
+        """Return the destination of a frame of tensor data, or None if the frame repeats a push that is complete."""
         match header.kind:
             case FrameKind.STATICS:
                 return self._untrained_sink(header)

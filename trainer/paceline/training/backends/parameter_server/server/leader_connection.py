@@ -107,9 +107,10 @@ class LeaderConnection:
         return self.may_exit or time.monotonic() > self._answered + GONE_SECONDS
 
     def away(self, seconds: float) -> int | None:
-        """Return the server that shard 0 has declared lost, or 0 if shard 0 is disconnected for more than `seconds`.
+        """Return the ordinal of a lost server, or None. Must be polled regularly.
 
-        Must be polled regularly.
+        That is the server that shard 0 has declared lost, or 0 if shard 0 has been disconnected for more than
+        `seconds`.
         """
         if self.lost is not None:
             return self.lost

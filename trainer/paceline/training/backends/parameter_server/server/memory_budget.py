@@ -31,7 +31,10 @@ log = logging.getLogger("paceline")
 
 @dataclass(frozen=True)
 class Need:
-    """The bytes needed in one kind of memory. The servers divide the `sharded` ones; the others stay on one server."""
+    """The bytes needed in one kind of memory.
+
+    The `sharded` bytes are divided among the servers, and the rest are not.
+    """
 
     sharded: int
     unsharded: int

@@ -34,7 +34,7 @@ from paceline_core.updates.events import (
 
 
 class Ordering:
-    """One shard's part in ordering updates.
+    """The component of a shard that turns complete pushes into ordered updates.
 
     Shard 0 has one sequencer for each optimizer group, and sends each order to its `followers`. Any other shard reports
     its arrivals to its `leader`, and gets the orders from there. An error in a sequencer fails the training.
@@ -110,7 +110,10 @@ class Ordering:
         return () if self._leader else self._sequencer(group).waiting_for()
 
     def blocked_by(self, workers: set[int]) -> set[int]:
-        """Return the workers whose push waits for one from each of `workers`. Every update must need all workers."""
+        """Return the workers whose pushes are waiting for a push from each of `workers`.
+
+        This assumes that every update needs all workers.
+        """
         present, _ = self._membership.presence(0.0)
         awaited = (set(self.waiting_for(group)) for group in self._groups())
         return {worker for missing in awaited if workers <= missing for worker in present - missing}

@@ -25,7 +25,7 @@ class Overwritten(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Return the memory that this holds."""
+        """Return the size of the ids and rows, in bytes."""
         return sum(part.nbytes for part in self.ids) + sum(part.nbytes for part in self.records)
 
 

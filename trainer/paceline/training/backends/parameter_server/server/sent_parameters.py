@@ -15,7 +15,7 @@ from paceline.training.model.tensor_bytes import Bytes
 
 
 class SentParameters:
-    """The watched parameter values that one shard last sent to the lowest worker."""
+    """A copy of the values that one shard last sent to the lowest worker, for parameters that its script changes."""
 
     def __init__(self, shard: Shard) -> None:
         self._shard = shard
@@ -31,7 +31,7 @@ class SentParameters:
         self._held |= {(index, n): piece.clone() for n, (cut, piece) in enumerate(groups) if cut.parameter in watched}
 
     def keep_others(self, worker: int, values: Mapping[int, Bytes]) -> None:
-        """Overwrite the elements of `values` (by bucket) that the worker did not change with their current values."""
+        """Reset the elements of `values` (by bucket) that the worker did not change to the shard's current values."""
         if worker != self._worker:
             return
         for index, bucket in values.items():

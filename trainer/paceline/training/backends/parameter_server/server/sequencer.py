@@ -33,7 +33,7 @@ MAX_DIGITS = 19  # Enough for a 64-bit number.
 
 
 class Machine(Protocol):
-    """A live or replaying state machine."""
+    """The interface of the update state machine, in a live run or a replay."""
 
     def advance(self, event: Event) -> tuple[Action, ...]:
         """Handle an event and return the actions to execute."""
@@ -138,7 +138,7 @@ class Sequencer:
                 self._decide(event)
 
     def submit(self, event: Gathers | Gathered | Wanted | Left | Elapsed) -> None:
-        """Pass the state machine an event that need not arrive on any shard first."""
+        """Pass an event directly to the state machine, without waiting for it to arrive on every shard."""
         with self._lock:
             self._decide(event)
 

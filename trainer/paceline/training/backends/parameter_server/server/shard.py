@@ -307,7 +307,10 @@ class Shard:
         return next(group for group in self.optimizers[bucket.index].param_groups if group["index"] == number)
 
     def _counted(self, bucket: Bucket, cut: Slice) -> dict[str, Any]:
-        """Return the counters that a custom optimizer keeps in a parameter group, such as steps. Workers lack them."""
+        """Return the counters, such as steps, that a custom optimizer keeps in a parameter group.
+
+        Only servers have them.
+        """
         if self.signature.optimizer in optimizers.OPTIMIZERS:
             return {}
         group = self._group(bucket, cut)

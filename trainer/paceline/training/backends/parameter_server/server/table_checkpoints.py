@@ -24,7 +24,7 @@ from paceline_core.reporting import finiteness
 
 
 class TableWriter:
-    """The write of one server's live tables, in a thread of its own so that it waits for no other part's upload."""
+    """A background write of one server's live tables. It has its own thread, so it does not wait for other uploads."""
 
     def __init__(self, tables: TableShard, where: CheckpointLocation, group: int, progress: ProgressReporter) -> None:
         self._progress = progress

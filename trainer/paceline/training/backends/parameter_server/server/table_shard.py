@@ -55,7 +55,7 @@ class TableShard:
         return sum(part.weights.records.nbytes for part in self.parts)
 
     def generate(self, tables: Sequence[SeededTable | None]) -> None:
-        """Fill the tables that no worker holds. The others are None."""
+        """Initialize the tables that no worker holds from their seeds. The entries of the other tables are None."""
         for part in self.parts:
             for index in part.bank.tables:
                 if (seeded := tables[index]) is not None:
@@ -85,7 +85,7 @@ class TableShard:
             undo(newer, bank, own, target)
 
     def hold(self, worker: int, version: int) -> None:
-        """Keep a version readable until the worker gets another, or is released."""
+        """Keep `version` readable for a worker, until that worker gets another version or is released."""
         if self._history:
             self._history.hold(worker, version)
 
