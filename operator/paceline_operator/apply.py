@@ -36,7 +36,7 @@ log = logging.getLogger("paceline.operator")
 
 
 class Applier:
-    """An executor of decisions. It caches each API response, so that the next decision sees what was done."""
+    """An executor of decisions. It caches each API response, so that the next decision sees the changes just made."""
 
     def __init__(self, cluster: Cluster, cache: TrainingCache, settings: Settings) -> None:
         self._cluster = cluster

@@ -15,7 +15,7 @@ OFTEN = (700, 10, 3)  # Python's defaults except the last: three times as often,
 
 
 def enable_short_collections() -> None:
-    """Enable short collections for the rest of this process."""
+    """Install `ShortCollections`, which keeps garbage collection pauses short for the rest of this process."""
     gc.freeze()  # Exclude everything imported so far.
     gc.set_threshold(*OFTEN)
     gc.callbacks.append(ShortCollections())

@@ -81,7 +81,10 @@ class WorkerQuarantined(PacelineError):
 
 
 class BatchNeeded(PacelineError):
-    """The script failed in the empty epochs that a resume skips, so it restarts with one batch in each."""
+    """The script failed in an epoch that a resume skips, because that epoch yields no batches.
+
+    The script is restarted, and then gets one dry-run batch in each such epoch.
+    """
 
 
 class ProcessStopped(PacelineError):

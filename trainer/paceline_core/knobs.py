@@ -106,7 +106,7 @@ class Knobs:
 
     @property
     def saves_without(self) -> bool:
-        """Return True if a checkpoint can be saved without a lost worker; not so if each worker writes a part."""
+        """Return True if a checkpoint can be saved without a lost worker. It cannot if each worker writes a part."""
         return self.continues_without_worker and not self.held_by_workers
 
     @property

@@ -296,7 +296,7 @@ class Workers(Strict):
 
     @property
     def ranks(self) -> int:
-        """Return the number of ranks per replica. A command that starts them itself may choose another."""
+        """Return the number of ranks per replica. A command that starts its own ranks may start a different number."""
         return max(1, self.gpus) if self.processes_per_replica == "Auto" else self.processes_per_replica
 
     @property
@@ -524,7 +524,10 @@ class TrainingSpec(Strict):
 
     @property
     def expected_ranks(self) -> int:
-        """Return the number of ranks to plan for. A command that starts them itself may choose another."""
+        """Return the expected total number of ranks.
+
+        A command that starts its own ranks may start a different number.
+        """
         return self.workers.replicas * self.workers.ranks
 
     @property

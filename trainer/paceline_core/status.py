@@ -118,7 +118,7 @@ class CheckpointStatus:
 
 
 class LostWorker(Struct):
-    """An incarnation of a worker that has been lost for `seconds`."""
+    """A lost worker process: its incarnation, and the `seconds` for which it has been lost."""
 
     incarnation: Count
     seconds: Number
@@ -184,7 +184,7 @@ class WorkerStatus(Struct):
 
 
 class Lenient(Struct, kw_only=True):
-    """A document that stays readable if another release has written some of its fields differently."""
+    """A base class for JSON documents that stay readable if another release wrote some fields differently."""
 
     ESSENTIAL: ClassVar[tuple[str, ...]] = ()
 

@@ -51,7 +51,7 @@ def excluded(observed: Observed, role: Role = Role.WORKER) -> tuple[str, ...]:
 
 
 def held_back(observed: Observed) -> list[Pod]:
-    """Return the unscheduled pods whose affinity still excludes a node that is allowed again."""
+    """Return the unscheduled pods to recreate, because their affinity excludes a node that is allowed again."""
     waiting = [pod for pod in observed.current if pod.excluded_nodes and pod.has_no_node]
     return [pod for pod in waiting if not pod.excluded_nodes.issubset(excluded(observed, pod.role))]
 
@@ -147,7 +147,7 @@ def _workers(observed: Observed, ranks: frozenset[int]) -> list[Pod]:
 
 
 def _has_lasted(observed: Observed, state: PersistedState) -> bool:
-    """Return True if a report has confirmed the straggler after the required time.
+    """Return True if the pod has been the straggler for the required time, according to the latest report.
 
     Elapsed time without a new report is not enough.
     """

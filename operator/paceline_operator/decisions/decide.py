@@ -61,7 +61,7 @@ def _after_correction(observed: Observed) -> PersistedState | None:
 
 
 def _has_ended(observed: Observed) -> bool:
-    """Return True if all workers and servers have succeeded, possibly while no operator was running."""
+    """Return True if all workers and servers have succeeded. That may have happened while no operator was running."""
     begun = observed.as_started
     return not observed.state.suspended and begun.servers_ended and workers_are_done(begun)
 

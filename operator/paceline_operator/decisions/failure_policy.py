@@ -141,7 +141,7 @@ def _replaced_together(observed: Observed, first: Verdict, history: History) -> 
 
 
 def _awaits_cause(observed: Observed, victim: End) -> bool:
-    """Return True if the decision should wait, because the failure that caused the victim's may still appear."""
+    """Return True if the decision should wait, because the failure that caused this victim to fail may still appear."""
     # A pod that ran out of memory shows that only when it exits, after it has stored its files.
     is_storing = any(observed.is_transferring(p) and not p.waits for p in observed.current)
     # A node that has just stopped answering is given up soon, and its pods are then the cause.

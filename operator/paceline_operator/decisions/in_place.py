@@ -98,7 +98,7 @@ def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[P
 
 
 def has_failed_again(pod: Pod) -> bool:
-    """Return True if a pod has restarted in place, and its processes have then failed by themselves."""
+    """Return True if a pod has restarted in place, and its processes have then failed without being ordered to stop."""
     has_restarted = pod.order is not None and pod.order.action is Action.START and pod.order.time is not None
     return has_restarted and pod.waits and pod.phase == "Failed" and not pod.halted
 
@@ -126,7 +126,7 @@ def _is_overdue(observed: Observed, pod: Pod, action: Action) -> bool:
 
 
 def timed_out(observed: Observed, pod: Pod) -> End | None:
-    """Return the record of a pod that has not started the current attempt in time, or None."""
+    """Return an `End` for a pod that has not restarted its processes for the current attempt in time, or None."""
     if not (pod.is_restarting and _is_overdue(observed, pod, Action.START)):
         return None
     message = f"{pod.replica} did not restart its processes within {ORDER_SECONDS:g} s, so its pod is recreated"

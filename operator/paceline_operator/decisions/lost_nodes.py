@@ -121,7 +121,7 @@ def is_stepping(observed: Observed) -> bool:
 
 
 def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
-    """Return True if the training itself has lost contact with a silent node."""
+    """Return True if the training itself, and not only the operator, has lost contact with an unresponsive node."""
     pods = observed.contacts.nodes[node]
     if observed.spec.replicated and any(pod.role is Role.SERVER for pod in pods):
         # The other servers first save the lost shard from their replica, and then fail.

@@ -102,7 +102,7 @@ def can_retry(observed: Observed) -> bool:
 
 
 def begin_retry(observed: Observed, slow: End) -> Decision:
-    """Record that the pods that have started are to be recreated."""
+    """Return the decision that begins a retry of the start, in which the pods that have started are recreated."""
     return Decision(replace(observed.state, start_retry=slow.message), requeue_after=0)
 
 

@@ -69,7 +69,7 @@ class Contacts:
 
     @cached_property
     def reached(self) -> set[str]:
-        """Return the nodes that a witness has reached."""
+        """Return the nodes that some pod's probe has reached."""
         return {target for _, target, probe in self._results if probe.failing_since is None}
 
     @cached_property
@@ -107,7 +107,7 @@ class Contacts:
         return sorted((a, b) for a, b in failed if a < b and (b, a) in failed) if self.reached else []
 
     def to_probe(self) -> list[tuple[str, str]]:
-        """Return the probes to send in this round, each as the witness's UID and the target address.
+        """Return the probes to send in this round, each as the UID of the probing pod and the target address.
 
         One pod represents each node. Failed probes are repeated in both directions, and nodes that do not answer the
         operator are probed before the rest.
@@ -127,7 +127,7 @@ class Contacts:
 
     @cached_property
     def _results(self) -> list[tuple[str, str, Probe]]:
-        """Return the recent probes, each with the nodes of its witness and its target."""
+        """Return the recent probes, each with the node that sent it and the node that it targeted."""
         if not self._probes:
             return []
         of_uid = {pod.uid: node for node, pods in self.nodes.items() for pod in pods}

@@ -70,7 +70,10 @@ def from_status(entries: Iterable[Mapping[str, Any]]) -> tuple[NodeRecord, ...]:
 
 
 def with_strike(records: Sequence[NodeRecord], strike: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records, oldest first, with a strike added. Only the newest `limit` nodes stay avoided."""
+    """Return the records, oldest first, with a strike (one more incident) added to a node.
+
+    Only the newest `limit` nodes stay avoided.
+    """
     before = next((record for record in records if record.name == strike.name), None)
     if before is not None:
         if before.is_avoided or (before.uid == strike.uid and not strike.is_avoided):
@@ -81,13 +84,19 @@ def with_strike(records: Sequence[NodeRecord], strike: NodeRecord, limit: int) -
 
 
 def with_exclusion(records: Sequence[NodeRecord], exclusion: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records with a node excluded until `exclusion.excluded_until`. The node keeps its strikes."""
+    """Return the records with a node excluded until `exclusion.excluded_until`.
+
+    The node's count of incidents (strikes) does not change.
+    """
     before = next((record for record in records if record.name == exclusion.name), exclusion)
     return with_record(records, replace(before, excluded_until=exclusion.excluded_until), limit)
 
 
 def with_sighting(records: Sequence[NodeRecord], seen: NodeRecord, limit: int) -> tuple[NodeRecord, ...]:
-    """Return the records with a node's sighting set to `seen.sighting`. The node keeps its strikes."""
+    """Return the records with `seen.sighting`, an error that was seen once, stored for the node `seen.name`.
+
+    The node's count of incidents (strikes) does not change.
+    """
     before = next((record for record in records if record.name == seen.name), seen)
     return with_record(records, replace(before, sighting=seen.sighting), limit)
 

@@ -142,7 +142,7 @@ class Observed:
         return self.pod_of_rank.get(rank) if self.spec.runs_command else rank // self.spec.workers.processes
 
     def is_transferring(self, pod: Pod) -> bool:
-        """Return True if the pod restores or stores its results, or holds them for the client."""
+        """Return True if the pod is restoring or uploading its results, or is holding them for the client."""
         is_busy = pod.results in (Outcome.TRANSFERRING, Outcome.RETRYING) and pod.uid in self.linked
         return is_busy and self.now < pod.results_since + TRANSFER_SECONDS
 
@@ -151,7 +151,7 @@ class Observed:
         return pod.terminating is not None and self.now > pod.terminating + self.settings.force_delete_seconds
 
     def replaces_alone(self, role: Role, ordinal: int) -> bool:
-        """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
+        """Return True if this pod is replaced individually when lost, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
             return self.spec.replaces_coordinator and not self.servers_end
         if self.spec.stores_results and ordinal * self.spec.workers.processes in self.done:
@@ -199,7 +199,7 @@ class Observed:
 
     @property
     def coordinator_was_lost(self) -> bool:
-        """Return True if this attempt's workers may know a coordinator that is gone and has not been replaced."""
+        """Return True if the coordinator was lost in this attempt, and its replacement may not exist yet."""
         return COORDINATOR in self.state.delays
 
     @property

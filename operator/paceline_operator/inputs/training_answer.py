@@ -233,7 +233,7 @@ def _ranks(written: str, world_size: int) -> frozenset[int]:
 
 
 def _figure(value: float | None, greatest: float) -> float | None:
-    """Return the value if it is from 0 to `greatest`, otherwise None."""
+    """Return the value if it is between 0 and `greatest`, and otherwise None."""
     return value if value is not None and 0 <= value <= greatest else None
 
 

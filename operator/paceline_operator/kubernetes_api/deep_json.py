@@ -16,7 +16,7 @@ NEXT_BRACKET = re.compile(r'(?:[^"{}\[\]]++|"(?:[^"\\]++|\\.)*+")*+([{}\[\]])') 
 
 
 def read_everywhere() -> None:
-    """Make `json.loads` use this decoder in the whole process. kopf calls it and accepts no other decoder."""
+    """Make `json.loads` use `Decoder` in the whole process, because kopf calls it and accepts no other decoder."""
     json._default_decoder = Decoder()  # type: ignore[attr-defined]
 
 

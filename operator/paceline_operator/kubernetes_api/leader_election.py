@@ -31,7 +31,7 @@ log = logging.getLogger("paceline.operator")
 
 
 class Leadership:
-    """This process's permission to write. Without leader election it always has it."""
+    """The record of whether this process is the leader, and so may write. Without leader election it always may."""
 
     def __init__(self) -> None:
         self._renewed: float | None = None

@@ -60,7 +60,7 @@ class OwnedObjects:
         self._settled[key] = subject.uid, versions
 
     def missed(self, listed: Mapping[tuple[str, Key], str]) -> set[Key]:
-        """Return the trainings with a deleted or changed object, given the current versions in `listed`."""
+        """Return the trainings whose Service or NetworkPolicy was deleted or changed, judging by `listed`."""
         candidates = ((kind, key) for key in list(self._settled) for kind in LISTED)
         return {key for kind, key in candidates if self.differs(kind, key, listed.get((kind, key)))}
 
@@ -107,7 +107,10 @@ class OwnedObjects:
         return existing if repaired == existing else await self._cluster.replace_owned(repaired)
 
     async def _create_secret(self, subject: Subject, before: Object | None, again: bool, trusted: bool) -> None:
-        """Issue and upload certificates only if they are missing: for many workers they take a megabyte."""
+        """Issue certificates and create the Secret, unless a current one exists.
+
+        With many workers, the Secret takes a megabyte.
+        """
         old = None
         name = labels.secret_name(subject.name, subject.uid)
         if subject.scalings:

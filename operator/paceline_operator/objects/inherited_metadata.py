@@ -19,7 +19,7 @@ WORKERS_ONLY = re.compile(
 
 
 def of_servers(workers: Raw, servers: Raw) -> Raw:
-    """Return the labels and annotations of the servers' pod template, plus those inherited from the workers'."""
+    """Return the servers' pod labels and annotations: their template's, plus those inherited from the workers."""
     own = servers.get("metadata", {})
     metadata = workers.get("metadata", {})
     selected = set(_selected_labels(workers["spec"]))

@@ -39,7 +39,7 @@ UNSAFE_VOLUMES = {
 
 @dataclass(frozen=True)
 class Templates:
-    """The version of a training's pod templates. Their GPUs determine the number of workers in each pod."""
+    """A digest that identifies a training's pod templates, and the number of worker processes in each pod."""
 
     digest: str
     processes: int

@@ -86,7 +86,7 @@ class Subject:
 
     @cached_property
     def templates(self) -> Templates:
-        """Return the version of the pod templates, which does not depend on the operator's."""
+        """Return the digest of the pod templates. It does not depend on the operator's version."""
         both = [self.raw["workers"]["template"], self.raw.get(self.spec.member, {}).get("template")]
         digest = hashlib.sha256(json.dumps(both, sort_keys=True).encode()).hexdigest()[:16]
         return Templates(digest, self.spec.workers.processes)
@@ -396,7 +396,7 @@ def _container(
 
 
 def _from_sources(names: Collection[str]) -> list[Object]:
-    """Return variables that preserve the values from `envFrom`, which the operator's defaults would hide."""
+    """Return `env` entries that preserve the user's `envFrom` values, which the operator's defaults would override."""
     return [{"name": name, "value": value} for name, value in default_variables.references(names).items()]
 
 

@@ -1,1 +1,1 @@
-"""Queues and gang schedulers: when a training may run, and what its pods must carry for that."""
+"""Queues and gang schedulers: when a training may run, and which labels and fields its pods need for them."""

@@ -63,7 +63,7 @@ def sizes(path: Path) -> Counter[str]:
 
 
 def cpus(root: Path = ROOT) -> int:
-    """Return the number of threads that can run all the time without being throttled, but at least one."""
+    """Return the number of whole CPUs that this process can use without being throttled, but at least 1."""
     return max(1, int(cpu_limit(root)))
 
 

@@ -21,7 +21,7 @@ OF_SCRIPTS = (*script_options.OPTIONS, "image", "name", "code", "code_store")
 def add(
     commands: "argparse._SubParsersAction[argparse.ArgumentParser]", given: Callable[[str], Path]
 ) -> argparse.ArgumentParser:
-    """Add the commands, and return the parser of `submit`. `given` parses a file argument."""
+    """Add the cluster subcommands, and return the parser of `submit`. `given` parses a file argument."""
     submit = commands.add_parser("submit", help="run a script, command or manifest in the cluster, without a new image")
 
     def command(name: str, summary: str, function: str = "") -> argparse.ArgumentParser:

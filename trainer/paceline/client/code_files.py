@@ -90,7 +90,10 @@ class CodeFiles:
             return hashlib.file_digest(packed, "sha256").hexdigest()
 
     def _portable(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
-        """Drop a file's owner and time, so that the same code always gives the same archive. Keep links working."""
+        """Reset a tar member's owner, time and mode, so that the same code always gives the same archive.
+
+        An absolute link to a file in the folder is made relative, so that it still works in the pod.
+        """
         member.mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
         member.mtime = member.uid = member.gid = 0
         member.uname = member.gname = ""

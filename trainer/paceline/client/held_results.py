@@ -64,7 +64,7 @@ class HeldResults:
         return Downloaded(self._download.target, self._target.finish(self._download), state)
 
     def loss(self) -> str:
-        """Describe the results that a succeeded training had and that were not fetched, or return ""."""
+        """Return a message about results that were lost before they could be fetched, or ""."""
         missing = sorted({*self._seen_waiting, *self._download.missing_parts()} - set(self._fetched))
         if self._training.lost_results or not missing:
             return self._training.lost_results
@@ -72,7 +72,10 @@ class HeldResults:
         return f"{lost}; submit with --storage to keep them"
 
     def _fetch_waiting(self) -> bool:
-        """Fetch from the pods that wait. Return True if a worker that has not been fetched may still be running."""
+        """Fetch the results of the waiting pods.
+
+        Return True if a worker that has not been fetched may still be running.
+        """
         try:
             running = waiting_pods.running(self._api, self._training)
             self._waiting.clear()

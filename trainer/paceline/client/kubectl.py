@@ -65,7 +65,10 @@ class Kubectl:
         return self._namespace or own or "default"
 
     def command(self, *arguments: str) -> list[str]:
-        """Return the command line for these arguments. The first call lets the user log in."""
+        """Return the kubectl command line for these arguments.
+
+        The first call gives the user the chance to log in.
+        """
         config = self._config
         pinned = ["kubectl", *([f"--context={config['current-context']}"] if config else [])]
         if not self._has_logged_in and any("exec" in (user["user"] or {}) for user in config.get("users") or ()):

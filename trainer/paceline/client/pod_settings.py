@@ -122,7 +122,7 @@ def add_volume(document: Object, option: str) -> str:
 
 
 def add_storage(document: Object, url: str) -> str:
-    """Give all pods access to a volume or an object store, and return the location as they see it."""
+    """Give all pods access to a volume or an object store, and return its path or URL inside the pods."""
     trainer = trainer_of(document)
     servers, server = own_servers(document)
     if url.startswith(VOLUME_SCHEME):
@@ -176,7 +176,7 @@ def mount(pod: Object, container: Object, claim: str, path: str, settings: Objec
 
 
 def extend(owner: Object, field: str, *items: Object) -> None:
-    """Add the items that a list field does not have yet."""
+    """Append to the list `owner[field]` those of `items` that it does not contain yet."""
     existing = owner.get(field) or []
     if added := [item for item in items if item not in existing]:
         owner[field] = [*existing, *added]

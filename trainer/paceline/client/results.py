@@ -41,7 +41,10 @@ class Target:
         return Download(self.folder or RUNS / f"{name}-{uid[:8]}{suffix}", self.overwrite, self.on_progress)
 
     def finish(self, download: Download) -> list[Path]:
-        """Finish a download. A folder that the user did not choose is hidden from git, and so from the next submit."""
+        """Finish a download, and return the paths of its files.
+
+        A default folder gets a .gitignore, so that neither git nor the next `submit` picks the results up.
+        """
         paths = download.finish()
         if paths and self.folder is None and not (download.target / ".gitignore").exists():
             (download.target / ".gitignore").write_text("*\n")

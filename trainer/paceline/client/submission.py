@@ -217,7 +217,7 @@ class Submission:
 def _add_storage(
     document: dict[str, Any], url: str | None, is_new: bool, every: int | timedelta | None, resume: bool
 ) -> None:
-    """Set where results and checkpoints go, and give all pods access, also through newly added Secrets."""
+    """Set where results and checkpoints go in a manifest, and give all pods access to that storage."""
     spec = document["spec"]
     to = None if url is None else pod_settings.add_storage(document, url)
     if to is not None:

@@ -238,7 +238,10 @@ class Client:
                 yield training
 
     def _await_last_upload(self, training: TrainingInfo) -> TrainingInfo:
-        """Return the training once its pods have exited, if it has just failed."""
+        """If the training has just failed, wait for its workers to upload their files and exit.
+
+        Return its latest state.
+        """
         deadline = time.monotonic() + UPLOAD_SECONDS
         with slow_work.announce(f"waiting for the pods of {training.name} to store their files", standard_streams.say):
             while training.phase == "Failed" and not training.lost_results and time.monotonic() < deadline:

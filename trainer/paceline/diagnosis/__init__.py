@@ -1,1 +1,1 @@
-"""Measure a job and explain it, whoever has started it. Nothing here decides what happens to a training."""
+"""Measure a job and explain its behaviour, whichever launcher started it. Nothing here controls a training."""

@@ -19,7 +19,7 @@ REPEATS = 3
 
 
 def check(device: torch.device, shares_gpu: bool) -> Iterator[Finding]:
-    """Check the backend that is made for the device, or gloo on the CPU if the workers share a GPU."""
+    """Check the collectives of the device's backend, or of gloo on the CPU if the workers share a GPU."""
     if shares_gpu and device.type != "cpu":
         untested = dist.get_default_backend_for_device(device)
         yield Finding(untested, Result.WARNING, "not tested, because it needs a GPU for each worker")

@@ -1,4 +1,4 @@
-"""The doctor's findings, their form between processes, and their table."""
+"""The findings of `paceline doctor`, their serialization between processes, and the table that shows them."""
 
 import json
 from collections.abc import Sequence
@@ -31,7 +31,7 @@ class Result(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """One row of the table."""
+    """The result of one check of `paceline doctor`, shown as one row of its table."""
 
     check: str
     result: Result
@@ -57,7 +57,7 @@ def verdict(check: str, has_passed: bool, detail: str) -> Finding:
 
 
 def merged(by_worker: Sequence[Sequence[Finding]]) -> list[Finding]:
-    """Return each distinct finding once. One that not all workers made names those that did."""
+    """Return each distinct finding once. A finding that only some workers reported names those workers."""
     workers: dict[Finding, list[int]] = {}
     for worker, findings in enumerate(by_worker):
         for finding in findings:

@@ -26,7 +26,7 @@ SIZES = (256, 512, 1024, 2048, 4096)
 
 
 class DeviceLoad:
-    """Matrix products that keep a device busy for SLOW_SECONDS. The host does not wait for them."""
+    """An artificial load of matrix products that keeps a device busy for SLOW_SECONDS without blocking the host."""
 
     def __init__(self, device: torch.device) -> None:
         for size in SIZES:
@@ -37,7 +37,7 @@ class DeviceLoad:
         self._count = math.ceil(SLOW_SECONDS / seconds)
 
     def queue(self, *_: object) -> None:
-        """Queue the products."""
+        """Queue the matrix products on the device."""
         for _product in range(self._count):
             torch.mm(self._matrix, self._matrix)
 

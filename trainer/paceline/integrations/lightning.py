@@ -57,7 +57,7 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
         pl.utilities.rank_zero_only.rank = paceline.rank()
 
     def connect(self, model: Any) -> None:
-        """Attach the model, and take the defaults of its package."""
+        """Attach the model, and use the defaults of the Lightning package that the model is from."""
         is_other = lightning_packages.is_of_other_package(model)
         self.__class__ = lightning_packages.for_other_package(self._own_class) if is_other else self._own_class
         super().connect(model)
@@ -71,7 +71,7 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """Return this worker's share of the data."""
+        """Return the DistributedSampler arguments that select this worker's share of the data."""
         return {"num_replicas": self.world_size, "rank": self.global_rank}
 
     def setup_environment(self) -> None:
@@ -157,13 +157,16 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
         self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin)
 
     def on_exception(self, exception: BaseException) -> None:
-        """Explain the failure to move a table on the meta device. Until then, a hook may still give it values."""
+        """Explain the error if Lightning failed to move an embedding table that is on the meta device.
+
+        This is not checked earlier, because a hook may still initialize the table.
+        """
         if isinstance(exception, NotImplementedError) and self.lightning_module is not None:
             environment.check_movable(self.lightning_module)
         super().on_exception(exception)
 
     def on_train_end(self) -> None:
-        """Leave the Trainer's callbacks as they were."""
+        """Restore the Trainer's original callbacks."""
         if self._progress is not None:
             self.lightning_module.trainer.callbacks.remove(self._progress)
 
@@ -173,7 +176,10 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
             return super().training_step(*arguments, **keywords)
 
     def optimizer_step(self, optimizer: Any, closure: Any, *arguments: Any, **keywords: Any) -> Any:
-        """Make a step whose hooks see unscaled gradients. Lightning takes an optimizer on servers for a fused one."""
+        """Make an optimizer step whose hooks see unscaled gradients.
+
+        Lightning mistakes an optimizer that runs on servers for a fused one.
+        """
         scaler = getattr(self.precision_plugin, "scaler", None)
         if self._progress is None or scaler is None or not lightning_loop.unscales_in_step(optimizer):
             return super().optimizer_step(optimizer, closure, *arguments, **keywords)
@@ -210,7 +216,7 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
 
 
 class _Workers(lightning_packages.LightningEnvironment):  # type: ignore[misc]
-    """The ranks that Paceline has assigned."""
+    """The Lightning cluster environment with the ranks that Paceline has assigned."""
 
     @property
     def creates_processes_externally(self) -> bool:
@@ -243,7 +249,7 @@ def _call_closure_first(_: Any, arguments: tuple[Any, ...], keywords: dict[str, 
 
 
 def _clip_gradients(plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = "norm") -> None:
-    """Clip the norm of the workers' mean gradient, also where only the servers know it."""
+    """Clip the norm of the workers' mean gradient, even if only the parameter servers have that mean."""
     if clip_val <= 0:
         return
     parameters = trained_parameters(optimizer)

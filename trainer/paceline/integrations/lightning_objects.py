@@ -101,7 +101,10 @@ class LightningObjects:
         return schedulers | {"precision": self._trainer.precision_plugin}
 
     def _continues_in(self, callback: Any, folder: str | None) -> bool:
-        """Return True if a ModelCheckpoint must return to a saved folder. In another, it forgets its best models."""
+        """Return True if a ModelCheckpoint must switch back to its saved folder.
+
+        In any other folder, it would forget its best models.
+        """
         if folder is None or environment.training().launch.incarnation:  # A replacement must agree with the others.
             return folder is not None
         # Each start gives the logger a new version, as in lightning_logs/version_1/checkpoints.

@@ -33,7 +33,7 @@ STATE_FIELDS = (
 
 
 class TrainerProgress:
-    """The progress of one call of `train`. The constructor joins the training.
+    """A tracker of the progress of one call of `Trainer.train`. The constructor joins the training.
 
     `totals` returns the sums of losses and time that the Trainer keeps in private attributes, as entries of the state.
     """

@@ -45,7 +45,7 @@ WITH_ONE_FUNCTION = (NAMES[Phase.DATA], KINDS[Activity.EVALUATING])
 
 
 class Resource(StrEnum):
-    """The resource that a part of a step uses or waits for."""
+    """The resource that a part of a step uses or waits for: the host, the device, the input data or other workers."""
 
     HOST = "host"
     DEVICE = "device"
@@ -58,7 +58,7 @@ RESOURCES = {Phase.DATA: Resource.INPUT, Phase.LINK: Resource.PEERS, Phase.WAIT:
 
 @dataclass(frozen=True)
 class Entry:
-    """A share of the mean step."""
+    """One entry of the account: a share of the mean step."""
 
     share: Number
     phase: str
@@ -107,7 +107,7 @@ def of(workers: Sequence[Samples], facts: Sequence[WorkerFacts]) -> Account | No
 
 
 def main_function(stacks: Mapping[Stack, float]) -> tuple[str, str]:
-    """Return the deepest function that holds most of these seconds, and the user's line that leads to it."""
+    """Return the deepest function that accounts for most of the sampled time, and the user's line that calls it."""
     paths = [(_path(stack.frames), seconds) for stack, seconds in stacks.items()]
     inclusive = _inclusive(paths)
     half = sum(stacks.values()) / 2
@@ -117,7 +117,7 @@ def main_function(stacks: Mapping[Stack, float]) -> tuple[str, str]:
 def _entries(
     name: str, has_gradients: bool, resource: Resource, shares: Mapping[Stack, float]
 ) -> Iterator[dict[tuple[str, str, str, str], float]]:
-    """Divide a phase among the deepest functions that hold much of the time."""
+    """Yield the account entries of one phase, split among the deepest functions that take much of its time."""
     total = sum(shares.values())
     if name != SCRIPT and name not in WAITS.values():
         yield {(name, str(resource), *(main_function(shares) if name in WITH_ONE_FUNCTION else ("", ""))): total}
@@ -139,7 +139,7 @@ def _entries(
 
 
 def _path(frames: Frames) -> Frames:
-    """Return the frames that a finding may name: the model's callers, and a basic function that the user calls."""
+    """Return the frames that a finding may name: the model's callers, and a low-level function that the user calls."""
     is_in_model = MODEL in frames
     frames = frames[: frames.index(MODEL)] if is_in_model else frames
     named = [index for index, frame in enumerate(frames) if not _is_basic(frame)]

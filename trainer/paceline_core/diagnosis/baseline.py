@@ -1,4 +1,4 @@
-"""Learn what a step's work takes on a healthy worker, so that each worker can be compared with it."""
+"""Estimate how long a step's work takes on a healthy worker, so that each worker can be compared with that."""
 
 import statistics
 from collections import deque
@@ -31,7 +31,7 @@ class StageBaseline:
         self._squares = 0.0
 
     def learn(self, step: Mapping[int, Work]) -> None:
-        """Take one more step into account."""
+        """Update the baseline with one step's work, by worker."""
         size = sum([work.size for work in step.values()]) / len(step)
         compute = sum([work.compute for work in step.values()]) / len(step)
         products = sum([(work.size - size) * (work.compute - compute) for work in step.values()])
@@ -71,7 +71,7 @@ class Baseline:
         self._between = deque[float](maxlen=BETWEEN_STEPS)
 
     def learn(self, stages: Mapping[int, Mapping[int, Work]]) -> None:
-        """Take one more step into account. `stages` holds the work of each stage's workers."""
+        """Update the baselines with one step. `stages` holds the work of each stage's workers."""
         for stage, step in stages.items():
             self.stages.setdefault(stage, StageBaseline()).learn(step)
         self._between.append(min(work.between for step in stages.values() for work in step.values()))

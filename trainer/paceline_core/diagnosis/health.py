@@ -133,7 +133,7 @@ def with_reported(found: Sequence[HealthWarning], of_loss: str | None, of_weight
 
 
 class Health:
-    """The samples of one job's workers, and the warnings that follow from them."""
+    """A monitor of one job's health, which turns the workers' weight samples into warnings."""
 
     def __init__(self) -> None:
         self.unmeasured: str | None = None  # Why the job has no steps.
@@ -289,7 +289,7 @@ def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
 
 
 def _since(good_step: int, bad_step: int) -> str:
-    """Say when something began, given the last step at which it was not seen, and the first at which it was."""
+    """Return a phrase for when a problem began, given the last step without it and the first step with it."""
     if bad_step == 0:
         return "since before the first step"
     if bad_step <= good_step + 1:

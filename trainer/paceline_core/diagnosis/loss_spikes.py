@@ -32,7 +32,7 @@ class Jump:
 
 
 class _Range:
-    """One worker's recent losses."""
+    """A detector of jumps in one worker's loss, which tracks the range of its recent losses."""
 
     def __init__(self) -> None:
         self.count = 0

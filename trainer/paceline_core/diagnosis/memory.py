@@ -1,4 +1,4 @@
-"""Tell steady growth of a worker's memory from peaks, and describe it. Sizes are in bytes. This module is pure.
+"""Distinguish steady growth of a worker's memory from peaks, and describe it. Sizes are in bytes. Pure.
 
 A cache that is still filling looks like a leak. So growth is urgent only once it has taken a good share of the room.
 """
@@ -60,7 +60,7 @@ class MemoryStatus:
         return [each for each in self.growth if each.part in PARTS and (each.part == "device") == on_device]
 
     def urgent(self) -> list[Growth]:
-        """Return the growth that deserves a warning."""
+        """Return the kinds of memory growth that are urgent enough for a warning."""
         return [each for each in self.growth if each.part in PARTS and each.is_urgent]
 
 
@@ -106,7 +106,7 @@ class _Window:
 
 
 class Trend:
-    """The history of one part, in bounded space. Readings must have increasing times and steps."""
+    """The history of one part of a worker's memory, in bounded space. Readings must have increasing times and steps."""
 
     def __init__(self, part: str) -> None:
         self.growth: Growth | None = None

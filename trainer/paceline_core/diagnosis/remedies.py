@@ -93,7 +93,7 @@ class Remedy(Statement[Seen]):
 
 
 def _part(*activities: Activity) -> tuple[Callable[[Seen], bool], Callable[[Seen], float]]:
-    """Return the precondition and the gain of advice that removes these activities."""
+    """Return two functions for advice that removes these activities: its precondition, and its gain."""
     return (lambda seen: seen.mostly(*activities)), (lambda seen: seen.cost * seen.share(*activities))
 
 

@@ -172,12 +172,12 @@ class WorkerSamples:
         self._subtract()
 
     def leave_out(self, work: Work) -> None:
-        """Replace an outlier step with a mean step in the totals, even if its samples have not arrived yet."""
+        """Replace an outlier step with an average step in the totals, even if its samples have not arrived yet."""
         self._left_out = self._left_out.plus(Samples(steps=1, phases=work.phases()), self._limit)
         self._subtract()
 
     def _subtract(self) -> None:
-        """Subtract the steps that are left out, once the totals include them."""
+        """Remove the outlier steps from the totals, once the totals include them."""
         whole = self.whole
         if not 0 < self._left_out.steps < whole.steps:
             return
@@ -201,7 +201,7 @@ def limit_for(world_size: int) -> int:
 
 
 def spread_over(workers: Sequence[int]) -> Sequence[int]:
-    """Return at most PEERS of the workers. The stride is odd, so that they are not all the first of their nodes."""
+    """Return a sample of at most PEERS workers. The stride is odd, so they are not all the first on their nodes."""
     return workers[:: -(-len(workers) // PEERS) | 1]
 
 
@@ -226,12 +226,12 @@ def select(lines: Lines, parts: Collection[Part], activities: Collection[Activit
 
 
 def beyond(lines: Lines, usual: Lines) -> Lines:
-    """Return by how much each line exceeds its usual time."""
+    """Return the seconds by which each line exceeds its time in `usual`, for the lines that do."""
     return {line: seconds - usual.get(line, 0.0) for line, seconds in lines.items() if seconds > usual.get(line, 0.0)}
 
 
 def by_location(lines: Lines) -> list[tuple[Line, float]]:
-    """Return the total of each location with its most costly entry, the largest total first."""
+    """Return (most costly entry, total seconds) for each location in the code, the largest total first."""
     totals = defaultdict[Location, float](float)
     main: dict[Location, Line] = {}
     for line, seconds in sorted(lines.items(), key=lambda item: -item[1]):

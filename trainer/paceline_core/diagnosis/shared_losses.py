@@ -72,7 +72,7 @@ class SharedLosses:
         return sum(lines.values()) * self._losses.steps
 
     def _routine(self, claim: Claim) -> float:
-        """Return the seconds that a cause's lines take, or 0 if that is no more than any script needs."""
+        """Return the seconds that a cause's lines take, or 0 if that is within the overhead of any normal script."""
         seconds = self._seconds(self._claimed.get(claim, {}))
         usual = max(MIN_ROUTINE_SECONDS * self._losses.steps, MIN_ROUTINE_COST * self._losses.seconds)
         return seconds if seconds > usual or claim[1] is Kind.ANOMALY_DETECTION else 0.0
@@ -142,7 +142,7 @@ class SharedLosses:
         return [*losses, pauses]
 
     def _communication(self) -> Iterator[Loss]:
-        """Divide the time in which all workers wait by what they wait in."""
+        """Yield the losses from the time in which all workers wait, split by the kind of collective."""
         whole = self._of_clocks(FindingCause.COMMUNICATION)
         waits = select(self._mean, [Part.WAIT])
         kinds = {kind: select(waits, [Part.WAIT], [activity]) for activity, kind in WAITS.items()}

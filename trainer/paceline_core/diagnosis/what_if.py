@@ -31,7 +31,7 @@ PER_WORKER = (
 
 
 class StepLosses(NamedTuple):
-    """The analysis of one step, in seconds. Each list has one value for each of `workers`."""
+    """The analysis of one step's lost time, in seconds. Each list has one value for each of `workers`."""
 
     seconds: float
     workers: list[int]
@@ -88,7 +88,10 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
 def _compute_excess(
     stages: Mapping[int, Mapping[int, Work]], baseline: Baseline
 ) -> tuple[dict[FindingCause, list[float]], float]:
-    """Return how the input, the stage and the worker's speed each lengthened its compute time, and the ideal time."""
+    """Return each worker's extra compute time by cause, and the ideal compute time.
+
+    The causes are the worker's speed, its input size and its pipeline stage.
+    """
     batches: list[float] = []
     speeds: list[float] = []
     usual: list[float] = []

@@ -48,7 +48,7 @@ def _failed(end: End, status: Status) -> Process:
 
 
 def _known(replica: str, status: Status) -> Process:
-    """Return what the status says about a process."""
+    """Build a `Process` from the status, with a worker's last step and memory use if they are known."""
     role, rank = _position(replica)
     if role != "worker" or rank >= len(status.workers):
         return Process(rank if role == "worker" else None)

@@ -37,7 +37,7 @@ class Crash:
 
     @property
     def gpu(self) -> str:
-        """Return a phrase " of GPU" that names the process's GPU in a message, or "" if the GPU is unknown."""
+        """Return the phrase that names the process's GPU in a message, starting with " of", or "" if it is unknown."""
         return f" of {self.end.gpu}" if self.end.gpu else ""
 
     @property

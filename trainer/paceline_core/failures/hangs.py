@@ -59,7 +59,7 @@ def grouped(keys: Mapping[Process, K]) -> dict[K, list[Process]]:
 
 
 def minority(sides: Sequence[list[Process]]) -> list[Process]:
-    """Return the workers outside the last group if that group is the majority, and otherwise none."""
+    """Return the workers outside the last group if that group is the majority, and otherwise an empty list."""
     rest = [worker for side in sides[:-1] for worker in side]
     return rest if len(rest) < len(sides[-1]) else []
 

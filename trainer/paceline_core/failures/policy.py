@@ -103,7 +103,7 @@ class History:
 
 @dataclass(frozen=True)
 class Verdict:
-    """The decision about failures that were seen together."""
+    """The decision about failures that were seen together: which is the root cause, and what to do."""
 
     cause: End
     others: Sequence[End]  # From the most to the least likely cause.

@@ -63,7 +63,7 @@ class Group:
 
     @property
     def bounds(self) -> str:
-        """Return the range of the world sizes."""
+        """Format the range of the ranks' world sizes, as in "from 2 to 8"."""
         return f"from {self.sizes[0]:,} to {self.sizes[-1]:,}"
 
 

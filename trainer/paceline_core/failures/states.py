@@ -46,7 +46,7 @@ class ForwardCalls(NamedTuple):
 
 @dataclass(frozen=True)
 class Traffic:
-    """The collectives of one worker. A group has the same key on all of its members."""
+    """A record of the collectives that one worker has issued. A group has the same key on all of its members."""
 
     issued: Annotated[dict[bounds.Text, bounds.Count], bounds.Meta(max_length=MAX_GROUPS)]
     # Only the flight recorder knows the rest: the groups with unfinished collectives, and "" for messages to peers.

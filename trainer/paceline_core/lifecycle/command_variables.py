@@ -20,7 +20,7 @@ NAMES = frozenset(
 
 
 def of_worker(spec: TrainingSpec, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return a worker's environment, with those of NAMES added that it lacks."""
+    """Return a worker's environment, with any missing variables of NAMES added."""
     rank = int(environment[PREFIX + "ORDINAL"])
     processes = spec.workers.processes
     values = {
@@ -37,7 +37,7 @@ def of_worker(spec: TrainingSpec, environment: Mapping[str, str]) -> dict[str, s
 
 
 def templates(command: Sequence[str]) -> dict[str, str]:
-    """Return the variable that holds the words that refer to NAMES, or nothing if there are none."""
+    """Return the environment variable that holds the command's words that refer to NAMES, or {} if there are none."""
     words = {index: word for index, word in enumerate(command) if not NAMES.isdisjoint(REFERENCE.findall(word))}
     # The kubelet expands variables too, but does not recognize JSON's escape for a dollar sign.
     return {TEMPLATES: json.dumps(words).replace("$", r"\u0024")} if words else {}

@@ -42,7 +42,7 @@ VARIABLES = tuple(
 
 
 class Message(BaseModel):
-    """An order, a report or a part of one."""
+    """The base class of the messages between the operator and a pod's entrypoint: orders, reports and their parts."""
 
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
 
@@ -82,7 +82,7 @@ class Order(Message):
 
 
 class Exit(Message):
-    """The end of a pod's processes, none of which is left. The entrypoint would otherwise have exited like this."""
+    """A report that all of a pod's processes have ended, with the exit code that the entrypoint would have used."""
 
     code: int = Field(ge=0, le=255)
     message: str = Field(default="", max_length=4096)  # The termination message, or else the end of the output.

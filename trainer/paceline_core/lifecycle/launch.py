@@ -112,7 +112,7 @@ class ProcessSettings:
 
     @property
     def stall_timeout(self) -> Limit | None:
-        """Return the time after which workers that all stand still are restarted, or None if there is none."""
+        """Return the seconds without progress on any worker after which all are restarted, or None if that is off."""
         seconds = self.spec.run_policy.stall_timeout_seconds
         return None if seconds is None else Limit(seconds, STALL)
 

@@ -22,5 +22,5 @@ class Launcher(StrEnum):
 
 
 def refusal(field: str) -> str:
-    """Return why one of the fields in NEEDS_PACELINE cannot be set."""
+    """Return the error message for a field of NEEDS_PACELINE that is set although the command starts the ranks."""
     return f"`{field}` does not apply with `workers.launcher: Command`, which only measures: {NEEDS_PACELINE[field]}"

@@ -15,7 +15,7 @@ SIMPLE = re.compile(r"[\w./=-]+( +[\w./=-]+)*")  # Words that need no quotes in 
 
 
 def instead(error: Error, fields: Sequence[str], hidden: bool) -> str:
-    """Return the suggestion that follows the word "write" in a message.
+    """Return a description of the valid value to use instead. It follows the word "write" in the error message.
 
     `fields` lists the fields of an expected mapping. If `hidden` is set, the invalid value is not repeated.
     """

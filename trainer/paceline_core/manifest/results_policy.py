@@ -57,10 +57,10 @@ class Results(Strict):
     )
 
     def location(self, training: str, uid: str) -> str:
-        """Return where the pods of one training put their results. A later training with its name has another place."""
+        """Return the location of one training's results. A later training with the same name gets a different one."""
         return HELD if self.to is None else f"{self.to.rstrip('/')}/{training}/{FOLDER}/{uid}"
 
 
 def is_stored(location: str) -> bool:
-    """Return False for the folder in which a pod without storage holds its results."""
+    """Return True for a real storage location, and False for the local folder of a pod that has no storage."""
     return not location.endswith(f"/{FOLDER}/held")

@@ -14,7 +14,7 @@ NODE_SELECTORS = ("kubernetes.io/arch", "kubernetes.io/os")
 
 
 def default(workers: Raw, trainer: Raw) -> dict[str, Any]:
-    """Return the pod's spec, given that of the workers and their container that runs the script."""
+    """Return the default pod spec of a server, given the workers' pod spec and their trainer container."""
     server = {
         "env": [variable for variable in trainer.get("env") or () if variable["name"] in VARIABLES],
         "securityContext": only(trainer.get("securityContext") or {}, USER),
@@ -28,5 +28,5 @@ def default(workers: Raw, trainer: Raw) -> dict[str, Any]:
 
 
 def only(source: Raw, names: tuple[str, ...]) -> dict[str, Any]:
-    """Return those of the named fields that are set."""
+    """Return the fields of `source` that are in `names` and are set."""
     return {name: source[name] for name in names if source.get(name) is not None}

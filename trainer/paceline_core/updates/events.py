@@ -9,7 +9,7 @@ SILENT = 0
 
 @dataclass(frozen=True)
 class Joined:
-    """A worker is ready to be admitted or, if `step` is its last step, requests the latest parameters."""
+    """The event that a worker is ready to join or, if `step` is its last step, requests the latest parameters."""
 
     worker: int
     incarnation: int
@@ -18,7 +18,7 @@ class Joined:
 
 @dataclass(frozen=True)
 class Left:
-    """A worker has left or was lost. If `is_final` is True, this incarnation cannot come back."""
+    """The event that a worker has left or was lost. If `is_final` is True, this incarnation cannot come back."""
 
     worker: int
     incarnation: int
@@ -27,7 +27,9 @@ class Left:
 
 @dataclass(frozen=True)
 class Gathers:
-    """A worker has entered collective call number `call`, and makes no step until all others have contributed.
+    """The event that a worker has entered collective call number `call`.
+
+    It makes no step until all others have contributed.
 
     If `call` is SILENT, the worker has instead stopped pushing.
     """
@@ -39,7 +41,7 @@ class Gathers:
 
 @dataclass(frozen=True)
 class Gathered:
-    """All workers have contributed to this collective call."""
+    """The event that all workers have contributed to this collective call."""
 
     call: int
 
@@ -55,7 +57,7 @@ class WorkerStep:
 
 @dataclass(frozen=True)
 class Pushed(WorkerStep):
-    """A worker's gradient for `step`, computed from the parameters of `version`, has arrived completely.
+    """The event that a worker's gradient for `step`, computed from the parameters of `version`, has arrived completely.
 
     With local steps, the push is the change over `local` steps. `partial` means that it was requested before the worker
     had made all its steps, and `last` that the script makes no more. `late` means that the worker knew that the push
@@ -71,12 +73,12 @@ class Pushed(WorkerStep):
 
 @dataclass(frozen=True)
 class Wanted:
-    """An update is needed soon, for example before a checkpoint, however few local steps the workers have made."""
+    """The event that an update is needed soon, as for a checkpoint, however few local steps the workers have made."""
 
 
 @dataclass(frozen=True)
 class Elapsed:
-    """The grace period for the changes that were requested at `version` has ended."""
+    """The event that the grace period for the changes that were requested at `version` has ended."""
 
     version: int
 

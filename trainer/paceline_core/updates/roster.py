@@ -17,7 +17,7 @@ class Member(NamedTuple):
 
     @property
     def last_step(self) -> int:
-        """Return the last decided step of this process, or else of the one that it replaces."""
+        """Return the last decided step of this process, or else of the process that it replaces."""
         return self.step or self.before
 
 

@@ -19,7 +19,7 @@ class Coscheduling:
         return {"minMember": group.size}
 
     def placement(self, group: Group) -> Placement:
-        """Return what makes a pod a member of the group."""
+        """Return the labels and scheduling fields that make a pod a member of the group."""
         # The plugin does not count finished pods, so a replacement in the group would wait for them forever.
         labels = {} if group.has_finished_members else {"scheduling.x-k8s.io/pod-group": group.name}
         return Placement(labels=labels, defaults={"schedulerName": SCHEDULER_NAME})

@@ -21,18 +21,18 @@ class Group:
 
 
 class Scheduler(Protocol):
-    """A scheduler that learns of a gang from an object of kind PodGroup."""
+    """The interface of a gang scheduler that reads each gang from a PodGroup object."""
 
     @property
     def api_versions(self) -> tuple[str, ...]:
-        """Return the API versions of its PodGroup, in order of preference."""
+        """Return the API versions of the scheduler's PodGroup, in order of preference."""
 
     @property
     def setup(self) -> str:
-        """Return what an administrator must do if the cluster serves none of them."""
+        """Return the setup instructions to show if the cluster serves none of the `api_versions`."""
 
     def spec(self, group: Group) -> dict[str, Any]:
         """Return the PodGroup's spec. Fields that are None are left out."""
 
     def placement(self, group: Group) -> Placement:
-        """Return what makes a pod a member of the group."""
+        """Return the labels and scheduling fields that make a pod a member of the group."""

@@ -27,7 +27,7 @@ class Kai:
         }
 
     def placement(self, group: Group) -> Placement:
-        """Return what makes a pod a member of the group."""
+        """Return the `Placement` that makes a pod a member of the group."""
         return Placement(
             # KAI would otherwise move the pod to a group of its own making, with a minimum of one pod.
             annotations={"pod-group-name": group.name, "kai.scheduler/skip-podgrouper": "true"},

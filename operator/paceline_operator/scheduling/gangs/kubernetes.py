@@ -17,7 +17,7 @@ class Kubernetes:
         return {"schedulingPolicy": {"gang": {"minCount": group.size}}, "priorityClassName": group.priority_class}
 
     def placement(self, group: Group) -> Placement:
-        """Return what makes a pod a member of the group."""
+        """Return the `Placement` that makes a pod a member of the group."""
         # Every member must have the group's priority, also a server with a template of its own.
         priority = {"priorityClassName": group.priority_class} if group.priority_class else {}
         return Placement(defaults={"schedulingGroup": {"podGroupName": group.name}, **priority})

@@ -22,7 +22,7 @@ class Volcano:
         }
 
     def placement(self, group: Group) -> Placement:
-        """Return what makes a pod a member of the group."""
+        """Return the `Placement` that makes a pod a member of the group."""
         return Placement(
             annotations={"scheduling.k8s.io/group-name": group.name}, defaults={"schedulerName": "volcano"}
         )

@@ -31,7 +31,7 @@ class Step(Enum):
 
 @dataclass(frozen=True)
 class Request:
-    """A training's current request to Kueue."""
+    """A training's current request to Kueue: its queue, and a digest of the inputs of its Workload."""
 
     queue: str | None  # None if its label was removed.
     digest: str

@@ -85,7 +85,10 @@ def required(name: str, feature: str) -> Any:
 
 @contextmanager
 def required_layout(name: str, feature: str) -> Iterator[None]:
-    """Raise UsageError if the torch object that this context uses has other attributes or arguments than expected."""
+    """Return a context that converts AttributeError and TypeError to a UsageError about the torch object `name`.
+
+    Those errors mean that this torch's object has other attributes or arguments than `feature` expects.
+    """
     try:
         yield
     except (AttributeError, TypeError) as error:

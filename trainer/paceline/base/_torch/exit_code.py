@@ -19,7 +19,7 @@ CALLERS = "paceline_callers"  # The attribute of a SystemExit with the file, lin
 
 
 class Exits:
-    """A record of how the script ends."""
+    """A recorder of the script's sys.exit() calls and errors, from which `failed` tells how the script ended."""
 
     def __init__(self) -> None:
         self._last: SystemExit | None = None

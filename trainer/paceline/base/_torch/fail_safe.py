@@ -21,9 +21,10 @@ log = logging.getLogger("paceline")
 
 
 def fail_safe(measured: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
-    """Decorate a hook, so that its first error turns it off with a warning. It then returns None.
+    """Decorate a hook so that its first error disables it with a warning. A disabled hook returns None.
 
-    A PacelineError is a deliberate refusal, and passes. So does an error from one of the script's signal handlers.
+    Two kinds of error are raised as usual: a PacelineError, which is a deliberate refusal, and an error from one of the
+    script's signal handlers.
     """
 
     def decorate(hook: Callable[P, T]) -> Callable[P, T | None]:

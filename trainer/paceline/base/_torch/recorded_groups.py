@@ -19,7 +19,7 @@ LOSS = "a hang is explained without the ring's latest collectives"
 
 
 class RecordedGroup(NamedTuple):
-    """A process group with its backend's name, its members' ranks, and the hook that records while it is held."""
+    """A process group with its backend's name, its ranks, and the hook that records its collectives."""
 
     group: Any
     backend: str
@@ -51,7 +51,7 @@ def record(made: Any, backend: str, name: str, store: Any, ranks: Sequence[int],
 
 
 def current() -> list[RecordedGroup]:
-    """Return the groups that are recorded. Any thread may ask."""
+    """Return the process groups whose collectives are being recorded. Any thread may call this."""
     return list(_recorded)
 
 

@@ -49,7 +49,10 @@ def is_freed(tensor: torch.Tensor) -> bool:
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this process's shard of a DTensor, or another tensor itself, detached, unwrapped and without a copy."""
+    """Return this process's shard of a DTensor, or any other tensor as a whole.
+
+    The result is detached, unwrapped and not a copy.
+    """
     if not is_dtensor(tensor):
         return unwrapped(tensor.detach())
     with torch.no_grad():
@@ -64,13 +67,16 @@ def fsdp_modules(model: torch.nn.Module) -> list[Any]:
 
 
 def reshard(model: torch.nn.Module) -> None:
-    """Put the sharded parameters back into a model. FSDP2 leaves whole ones there after a lone forward pass."""
+    """Put the sharded parameters back into a model.
+
+    FSDP2 leaves them unsharded after a forward pass without a backward pass.
+    """
     for module in fsdp_modules(model):
         module.reshard()
 
 
 def correct_gloo_means(model: torch.nn.Module) -> None:
-    """Make FSDP2 sum and then divide on CPUs, if this torch's gloo may answer a request for a mean with the sum."""
+    """Make FSDP2 sum and then divide on CPUs, if this torch's gloo may return the sum when asked for the mean."""
     if torch.__version__ < GLOO_AVERAGES and all(mesh.device_type == "cpu" for mesh in fsdp_meshes(model)):
         for module in fsdp_modules(model):
             module.set_force_sum_reduction_for_comms(True)

@@ -21,7 +21,7 @@ class Content(NamedTuple):
 
 
 class PieceReader:
-    """A sequential reader of pieces of any size. Reading past the end raises ValueError."""
+    """A sequential reader over an iterator of byte chunks of any size. Reading past the end raises ValueError."""
 
     def __init__(self, pieces: Iterator[Piece], nbytes: int) -> None:
         self._pieces = pieces

@@ -77,9 +77,9 @@ class Fence:
             raise error
 
     def await_contest(self) -> None:
-        """Wait and poll again if the first poll found a newer claim, to see whether that claim's owner is alive.
+        """If the first poll found a newer claim, wait and poll again to see whether that claim's owner is alive.
 
-        A live owner writes its claim back. Raises Superseded in that case.
+        A live owner writes its claim back, and this method then raises Superseded.
         """
         if self._has_started and self._is_newer(self._first):
             time.sleep(CONTEST_POLLS * self._launch.timeouts.fence)

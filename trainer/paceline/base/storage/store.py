@@ -36,7 +36,10 @@ class Store(ABC):
 
     @abstractmethod
     def read(self, path: str, most: int = RECORD_BYTES) -> bytes | None:
-        """Return a record, or None if it is missing. Raises SpecError if it is too large or not a regular file."""
+        """Return a small file's contents, or None if it is missing.
+
+        Raises SpecError if it is too large or not a regular file.
+        """
 
     @abstractmethod
     def size(self, path: str) -> int | None:
@@ -52,9 +55,9 @@ class Store(ABC):
 
     @abstractmethod
     def commit(self, name: str, data: bytes) -> bool:
-        """Write the record that marks the files beside it as complete.
+        """Write the small file that marks the other files in its folder as complete.
 
-        An object store keeps an existing record with other contents, and returns False.
+        An object store keeps an existing file with other contents, and returns False.
         """
 
     @abstractmethod
@@ -78,7 +81,7 @@ class Store(ABC):
         return list(self.sizes(folder))
 
     def write(self, path: str, data: bytes) -> None:
-        """Write a record."""
+        """Write a small file from bytes in memory."""
         self.put(path, lambda: [data], len(data))
 
     def copy(self, source: str, target: str, origin: "Store | None" = None) -> bool:
@@ -96,7 +99,7 @@ class Store(ABC):
 
     @abstractmethod
     def _transient(self, where: str, error: Exception) -> str | None:
-        """Describe an error that a retry may cure. For any other, return None or raise a clearer one."""
+        """Describe an error that a retry may fix. For any other error, return None or raise a clearer one."""
 
     def _retried(self, path: str, request: Callable[[], T]) -> T:
         where = f"{self.url}/{path}".rstrip("/")

@@ -35,7 +35,7 @@ def printable_lines(text: str, most: int, longest: int = LONGEST) -> str:
 
 
 def printable_log_line(line: str, longest: int) -> str:
-    """Return the final state of a log line, sanitized, but with its colours. They end with the line."""
+    """Return the final state of a log line, sanitized but with its colours, which are reset at the end of the line."""
     drawn = CURSOR.sub("", line).rstrip("\r").rpartition("\r")[2].replace("\t", "    ")
     parts = COLOUR.split(drawn[:longest])
     text = "".join(part if COLOUR.fullmatch(part) else printable(part, longest) for part in parts)

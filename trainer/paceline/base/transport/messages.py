@@ -68,7 +68,7 @@ def decode_number(_: type, value: Any) -> Number:
 
 
 def _scalar(value: object) -> object:
-    """Convert a subclass of a scalar, such as a `Number`, a `Limit` or a NumPy float among an optimizer's settings."""
+    """Convert an instance of a subclass of float, int or str, such as a NumPy float, to the built-in type."""
     for base in (float, int, str):
         if isinstance(value, base):
             return base(value)

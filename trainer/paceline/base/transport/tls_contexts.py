@@ -64,7 +64,10 @@ def _server() -> ssl.SSLContext:
 
 
 def _with_credentials(new_context: Callable[[], ssl.SSLContext], folder: str) -> ssl.SSLContext:
-    """Return a context with one version of the files, retrying if they are replaced meanwhile. Raises OSError."""
+    """Return a TLS context loaded from one consistent version of the files. Raises OSError.
+
+    Loading is retried if the files are replaced meanwhile.
+    """
     for attempt in range(ATTEMPTS):
         context = new_context()
         context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -99,7 +99,7 @@ def check(training: Training, workers: int, checks_machine: bool, found: Callabl
 
 
 def check_straggler(mode: str, named: Verdict | None) -> Finding:
-    """Check that a run's verdict names the slowed worker."""
+    """Return a finding that says whether the run identified the deliberately slowed worker as its straggler."""
     name = f"{mode} straggler"
     if named is None or named.worker != SLOWED:
         other = "nobody" if named is None else f"worker-{named.worker}"

@@ -129,9 +129,10 @@ def _described(results: Iterable[tuple[Kind, str]]) -> list[str]:
 
 
 def first_different_step(reference: Records, other: Records) -> Difference | None:
-    """Compare the steps that both runs recorded. A worker has no record of a step that its replacement replayed.
+    """Return the first step at which two runs differ, or None. Only the steps that both runs recorded are compared.
 
-    Inputs only explain different weights, because a resumed script need not repeat passes that train nothing.
+    A worker has no record of a step that its replacement replayed. Different inputs are reported only as the cause of
+    different weights, because a resumed script need not repeat passes that train nothing.
     """
     for step in sorted(reference.keys() & other.keys()):
         workers = sorted(reference[step].keys() & other[step].keys())

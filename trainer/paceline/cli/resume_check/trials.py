@@ -67,7 +67,10 @@ class QuietDisplay(Display):
         self.output = deque[str](maxlen=KEPT_LINES)
 
     def line(self, name: str, line: str) -> None:
-        """Keep the reason for a failed save, and worker 0's last lines. The run's logs have all others."""
+        """Record the reason for a failed save, and worker 0's last lines.
+
+        All other output is only in the run's logs.
+        """
         if name == "worker-0":
             self.output.append(line)
         self.save_error = self.save_error or line.partition(NOT_SAVED)[2]

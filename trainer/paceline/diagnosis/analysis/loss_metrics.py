@@ -12,7 +12,7 @@ PEAK_SECONDS = 60.0  # A spike stays for at least this long, which is Prometheus
 
 
 class LossMetrics:
-    """The exporter of one training's losses, by the optimizer's number. Not thread-safe."""
+    """An exporter of one training's loss and learning rate metrics, for each optimizer. Not thread-safe."""
 
     def __init__(self, instruments: Instruments) -> None:
         self._metrics = instruments

@@ -25,9 +25,9 @@ RECENT_BYTES = 16 << 20  # The tail that a report in a cluster keeps: about 100,
 class StepLog:
     """A step log that is written as reports arrive. Without a folder, it writes nothing. Raises OSError.
 
-    If `resumed` is set, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's
-    latest step in that log. Rows that were written but not acknowledged are sent again, and are skipped.
-    If `is_bounded` is set, old rows are dropped, so that the log does not fill a pod's disk.
+    If `append` is set, it appends to a lost coordinator's log of `workers` workers. `reached` holds each worker's
+    latest step in that log. Rows that were written but not acknowledged are sent again, and are skipped. If
+    `is_bounded` is set, old rows are dropped, so that the log does not fill a pod's disk.
     """
 
     def __init__(

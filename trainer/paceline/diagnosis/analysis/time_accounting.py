@@ -40,7 +40,7 @@ class TimeAccounting:
         self._restarting += seconds
 
     def account(self, now: float) -> None:
-        """Divide the time since the last call."""
+        """Divide the time since the last call into productive and lost time."""
         shares = self.shares(now - self.accounted, self.absence.share(now))
         self._export(lambda: self.goodput.trained(now, shares))
         self.accounted = now

@@ -108,7 +108,7 @@ def _starting(record: StartRecord) -> Starting:
 
 
 class StartNotes:
-    """The reporter of one job's slow start. `note` describes the start, or is None while it looks normal."""
+    """A monitor that reports a job's slow start. `note` describes the start, or is None while it looks normal."""
 
     def __init__(self, stall_seconds: float, now: float) -> None:
         self.note: str | None = None

@@ -79,7 +79,7 @@ def reset(root: Path) -> None:
 
 
 def note_start(root: Path, note: str | None) -> None:
-    """Show a note about the start in a run folder that has no analysis yet. Raises OSError."""
+    """Write a note about the job's start to the run folder, unless it already has an analysis. Raises OSError."""
     with suppress(SpecError):
         if ObservedRun.of(root).folder == root:
             _write(root / OBSERVED, FORMAT | {"notices": [note] if note else []})

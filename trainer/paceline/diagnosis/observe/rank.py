@@ -58,8 +58,8 @@ class ObservedRank:
 
     The process starts logging as a rank once it trains. A process that it forks before then may become a rank too.
 
-    The training thread only queues steps, and notes their number in a local file. All access to the folder is
-    in other threads, because it may hang.
+    The training thread only queues steps, and notes their number in a local file. Only other threads access the run
+    folder, because that access may hang.
     """
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ class DumpTarget(NamedTuple):
 
 @dataclass(frozen=True)
 class Record:
-    """One line of a log. Even an empty one shows that its rank is alive."""
+    """One line of a rank's log. Even an empty record shows that the rank is alive."""
 
     steps: list[ReportedStep] = field(default_factory=list)
     facts: WorkerFacts | None = None

@@ -13,7 +13,7 @@ PERIOD = 1.0  # Seconds between two writes of a file.
 
 @dataclass(frozen=True)
 class StartRecord:
-    """The contents of one file. `idle.seconds` is the time that the process has been in its current line."""
+    """The contents of one start file. `idle.seconds` is how long the process has been at its current line of code."""
 
     stage: bounds.Text
     rank: bounds.Count | None

@@ -18,8 +18,8 @@ from paceline.diagnosis.probe.wait_time import Waiting
 class CollectiveWaits:
     """A timer of a script's waits for collectives. `has_communicated` is True once a collective ran between two steps.
 
-    On the CPU, the training thread waits. On a device, its stream does, and autograd's thread gives that stream work
-    too while the training thread is inside backward().
+    On the CPU, the training thread itself waits. On a device, the training's stream waits. Autograd's thread also
+    queues work in that stream during backward().
     """
 
     def __init__(self, clock: PhaseClock, waiting: Waiting, device: torch.device) -> None:

@@ -53,7 +53,7 @@ class StepInputs:
 
 
 class InputChecksums:
-    """The sampler of a process's first steps."""
+    """A recorder of the checksums of the model's inputs in a process's first steps."""
 
     def __init__(self) -> None:
         self._remaining = STEPS

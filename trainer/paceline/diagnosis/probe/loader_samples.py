@@ -29,7 +29,7 @@ class LoaderState(Enum):
 
 
 class LoaderSamples:
-    """One worker's link to its loaders' processes. `TimedLoaders` sets `state` and `is_forking`."""
+    """A sampler of the stacks of one worker's DataLoader processes. `TimedLoaders` sets `state` and `is_forking`."""
 
     def __init__(self) -> None:
         self.state = LoaderState.RUNNING

@@ -41,7 +41,7 @@ class OptimizerCalls:
         self._previous: list[int] = []  # Those of the previous step.
 
     def share(self, parameters: Iterable[torch.Tensor], owner: object) -> None:
-        """Record parameters that all workers train, for as long as their owner lives."""
+        """Record that all workers train these parameters. The record is dropped when `owner` is garbage-collected."""
         ids = set(map(id, parameters))
         self._shared |= ids
         if owner is not None:

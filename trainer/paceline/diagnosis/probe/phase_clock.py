@@ -230,7 +230,7 @@ class PhaseClock:
             self._marks[index] = "other", since
 
     def gradient_ready(self, at: float | None) -> None:
-        """Record when the newest gradient was ready, or with None that this step has none yet."""
+        """Record the time `at` when the newest gradient was ready. None means that this step has no gradient yet."""
         self.last_gradient = at
 
     def add_wait(self, seconds: float, stack: tuple[Site, ...] = ()) -> None:

@@ -123,9 +123,10 @@ class Reporter:
             row.wait()
 
     def take(self, everything: bool = False) -> tuple[list[ReportedStep], dict[str, Number]]:
-        """Record and return the steps that the device has finished, and the values since the last call.
+        """Remove and return the steps that the device has finished, and the values reported since the last call.
 
-        The last step stays while it may still get its loss, unless `everything` is True.
+        Both are also exported as metrics. The last step stays queued while the script may still report its loss, unless
+        `everything` is True.
         """
         if time.monotonic() > self._early_until:
             self.period = max(self.period, LONG_PERIOD)

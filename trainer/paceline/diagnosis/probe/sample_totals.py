@@ -31,8 +31,6 @@ class SampleTotals:
     """An accumulator of one worker's stack samples since the last report.
 
     It also keeps statistics over all samples, to classify lines and loops.
-
-    It also keeps statistics over all samples, to classify lines and loops.
     """
 
     def __init__(self, limit: int) -> None:

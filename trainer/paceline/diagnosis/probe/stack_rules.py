@@ -192,7 +192,7 @@ def _frames(stack: Sequence[Site], model: int | None) -> Frames:
 
 
 def _is_plumbing(site: Site) -> bool:
-    """Return True for a frame that only passes a call on: that of a decorator, or of a launcher's stub."""
+    """Return True for a frame that only forwards a call, such as a decorator's wrapper or a launcher's stub."""
     if site.owner is Owner.LIBRARY and (site.is_closure or site.module == "__main__"):
         return True
     if site.is_closure and site.module == "torch.optim.lr_scheduler":

@@ -68,7 +68,7 @@ class StepRow:
             marks.wait()
 
     def settle(self) -> bool:
-        """Compute the phases. Return False if the device has not finished the step."""
+        """Compute the step's phase durations and return True, or return False if the device has not finished it."""
         self.queued = self.step
         if (marks := self.step.device) is not None:
             if not marks.is_finished():
@@ -111,7 +111,7 @@ class StepReports:
         self._reported = 0  # Steps.
 
     def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
-        """Return the report rows of settled steps, and add up their sampled stacks."""
+        """Return the report rows of finished steps, and add their sampled stacks to the totals."""
         if rows:
             self.latest = rows[-LATEST_STEPS:]
         pauses = self._pauses.recent()

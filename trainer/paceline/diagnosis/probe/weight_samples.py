@@ -105,7 +105,7 @@ class WeightSamples:
             finalize(wrapper, self._modules.pop, id(wrapper.module), None).atexit = False
 
     def forward_called(self, module: torch.nn.Module) -> None:
-        """Record an outermost call of a module with gradients enabled."""
+        """Record an outermost call of a module with gradients enabled, and whether it skips DDP's gradient exchange."""
         if isinstance(module, DistributedDataParallel):
             if key := self._modules.get(id(module.module)):
                 self._last_call[key] = "" if module.require_backward_grad_sync else Unexchanged.NO_SYNC

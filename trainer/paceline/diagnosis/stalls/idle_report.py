@@ -47,6 +47,6 @@ class IdleReport:
         return self.still_seconds >= seconds * (SAVING_PATIENCE if is_saving else 1)
 
     def position(self) -> Idle:
-        """Return where the worker is and whether it waits, in the form that `failures.explanation` takes."""
+        """Return the worker's current line and call, and whether it waits, as input for `failures.explanation`."""
         line, call = thread_stacks.line_and_call(self.stacks[0] if self.stacks else ())
         return Idle(self.seconds, self.waiting, line, call, self.frozen, self.traffic)

@@ -78,5 +78,8 @@ def is_waiting(frames: Sequence[Frame], has_hidden_waits: bool) -> bool | None:
 
 
 def _files(frames: Sequence[Frame]) -> list[str]:
-    """Return the frames' file names, except the standard library's, whose functions block on their caller's behalf."""
+    """Return the frames' file names, without those of the standard library.
+
+    A standard library function only blocks on behalf of its caller.
+    """
     return [file for file, _, _ in frames if not file.startswith(STANDARD_LIBRARY) or "-packages/" in file]

@@ -83,7 +83,7 @@ def unfinished_batches(trainer: Any) -> int:
 
 
 def reopen_epoch(state: dict[str, Any], batches: int) -> None:
-    """Move the `loop_state` of an ended loop back into its last epoch, which Lightning has counted as complete."""
+    """Edit an ended loop's `loop_state` so that it is `batches` into its last epoch, instead of past that epoch."""
     for counts in (state["epoch_progress"]["total"], state["epoch_progress"]["current"]):
         counts["processed"] -= 1
         counts["completed"] -= 1
@@ -123,7 +123,7 @@ def repeat_lottery_reset(pruning: Any, epoch: int) -> None:
 
 
 def reload_training_data(trainer: Any) -> None:
-    """With `reload_dataloaders_every_n_epochs`, request the loader of the epoch in which it was last reloaded."""
+    """With `reload_dataloaders_every_n_epochs`, recreate the training loader as of the epoch of its last reload."""
     loop = trainer.fit_loop
     if not loop._should_reload_train_dl:
         return

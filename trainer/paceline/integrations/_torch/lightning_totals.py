@@ -48,7 +48,7 @@ class EpochTotals:
         return [name for name, stored in state["metrics"].items() if stored is None]
 
     def add_restored(self) -> None:
-        """Add each restored total to its entry, once that exists."""
+        """Add each restored total to Lightning's entry for that key, once the entry exists."""
         for key in self._restored.keys() & self._results.keys():
             result = self._results[key]
             total, size = self._restored.pop(key)

@@ -97,7 +97,7 @@ class MeasuredJob:
         self.timeline.add_steps(rank, record.steps)
 
     def add_starting(self, pod: int, records: Sequence[StartRecord]) -> None:
-        """Record the processes of a pod that have yet to train."""
+        """Record a pod's processes that have started but are not training yet."""
         self._starting[pod] = records
 
     def add_problem(self, pod: int, problem: str) -> None:
@@ -190,7 +190,10 @@ class MeasuredJob:
         self.order = Verdict(replace(found, message=ending, step=step), has_hung=True)
 
     def _waiting_to_start(self, starting: Sequence[StartRecord]) -> dict[int, IdleReport]:
-        """Return the reports of the ranks that have yet to train, if all have started and some wait for the others."""
+        """Return the idle reports of the ranks that are not training yet, by rank.
+
+        The result is empty unless all ranks have started and some are waiting for the others.
+        """
         records = job_start.of_ranks(starting)
         size = max((record.world_size or 0 for record in records.values()), default=0)
         reports = [*(record.idle for record in records.values()), *self.statistics.idle.values()]

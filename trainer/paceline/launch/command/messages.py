@@ -54,7 +54,7 @@ class PodEnd(Message, frozen=True):
 
 
 class Verdict(Message, frozen=True):
-    """The coordinator's reply: why the job has failed, as far as that is known yet."""
+    """The coordinator's reply to a pod: why the job has failed, if that is known, and whether it hangs."""
 
     explanation: Explanation | None = None
     has_hung: bool = False  # The stall timeout has passed, so the pod must end its command.

@@ -177,7 +177,7 @@ class Relay:
         return exported
 
     def _why_unmeasured(self) -> str:
-        """Return why no rank will be measured, or "" if one still may."""
+        """Return the reason why no rank can be measured, or "" if a rank may still be measured."""
         if not self._probe_file.exists():
             # The hooks create the file before they import torch, so it is checked again afterwards.
             lacks_hooks = tree.has_loaded_torch() and not self._probe_file.exists()

@@ -12,7 +12,10 @@ FORM = re.compile(r"([a-z]+-\d+)@(\d+(?:\.\d+)?)s(?:\+(\d+(?:\.\d+)?)s)?")
 
 @dataclass(frozen=True)
 class PlannedKill:
-    """A plan to kill `replica` `after` seconds after the first update, and to replace it `away` seconds later."""
+    """One kill of `--kill`.
+
+    `replica` is killed `after` seconds after the first update, and is replaced `away` seconds later.
+    """
 
     replica: str
     after: float
@@ -37,7 +40,7 @@ class PlannedKills:
         self._back: dict[str, float] = {}  # name -> earliest time to start its replacement
 
     def updated(self) -> None:
-        """Start the clock at the first update."""
+        """Record that the training has made an update. The first call starts the schedule's clock."""
         self._began = self._began or time.monotonic()
 
     def remain(self) -> bool:

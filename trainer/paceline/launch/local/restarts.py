@@ -78,7 +78,10 @@ class RunHistory:
             self.is_unmodified = bool(status["native"])
 
     def book_time(self, status: Mapping[str, Any] | None, is_final: bool = False) -> None:
-        """Add the time in a status to the ledger. A final one was written at an unknown earlier time."""
+        """Add the time that a status reports to the goodput ledger.
+
+        `is_final` means that the status was written at exit, at an unknown earlier time.
+        """
         if status and status.get("goodput"):
             now = self.seconds()
             spent = TimeSpent.of(GoodputStatus(**status["goodput"]), status["version"], None if is_final else now)
@@ -89,7 +92,10 @@ class RunHistory:
         return time.monotonic() - self.began
 
     def judge(self, ends: Sequence[End], is_replaceable: Callable[[End], bool] = lambda _: False) -> Verdict:
-        """Return the failure table's verdict. `replaced` or `prepare_restart` records it."""
+        """Return the failure policy's verdict on these failures.
+
+        The caller records it with `replaced` or `prepare_restart`.
+        """
         spec = self._spec
         is_replay = self.request.replay is not None
         own = Policy(

@@ -121,7 +121,7 @@ class RunMonitor:
         self._display.line(name, line)
 
     def _rest(self) -> None:
-        """Sleep until the next poll, or only for a tick if anything needs a prompt response."""
+        """Sleep until the next poll, but return after one tick if something needs attention, such as an exit."""
         until = time.monotonic() + self._poll_seconds()
         while time.monotonic() < until:
             time.sleep(TICK_SECONDS)

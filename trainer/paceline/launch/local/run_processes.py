@@ -183,7 +183,7 @@ class RunProcesses:
 
     @property
     def _threads(self) -> int:
-        """Return the number of PyTorch threads per process, for a user who has set none."""
+        """Return the default number of PyTorch threads per process: an equal share of the CPUs."""
         return max(1, cgroups.cpus() // len(self._members))
 
     def _sockets(self) -> list[tuple[str, str, socket.socket]]:

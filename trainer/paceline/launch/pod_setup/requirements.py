@@ -125,7 +125,7 @@ def _install(python: ImagePython, arguments: list[str], private: set[str], folde
 
 
 def _pip(python: ImagePython) -> list[str]:
-    """Return the Python arguments that run pip: the image's pip, or else the one that Paceline has brought."""
+    """Return the Python arguments that run pip: the image's pip, or else the one in the pod's copy of Paceline."""
     safe_path = ["-P"] if python.is_recent else []
     if paceline_runtime.IS_COPY and not python.has_pip:
         return [*safe_path, os.path.join(paceline_runtime.unpacked("pip"), "pip/__pip-runner__.py")]

@@ -34,10 +34,10 @@ class RawStream:
 
 
 class Output:
-    """The output of one process.
+    """A copier of one process's output.
 
-    The tail and the file get every byte. The terminal gets lines, with a progress bar's state now and then. Each pipe
-    has a thread, which keeps reading after an error, or the process would block.
+    The tail buffer and the log file get every byte. The terminal gets whole lines, and a progress bar's state from time
+    to time. Each pipe has a thread, which keeps reading after an error, because the process would otherwise block.
     """
 
     def __init__(self) -> None:

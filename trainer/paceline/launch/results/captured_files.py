@@ -97,7 +97,7 @@ class Captured:
     def still_has(self, sha256: str) -> bool:
         """Return True if the contents that were read, whose checksum is `sha256`, are still valid.
 
-        They are if the file is unchanged or was only appended to.
+        That is the case if the file is unchanged or was only appended to.
         """
         if self.file is None or not self._has_changed():
             return True

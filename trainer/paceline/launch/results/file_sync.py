@@ -30,8 +30,6 @@ class ChangedFile(NamedTuple):
     """The fields of a file's `os.stat` result that an upload needs.
 
     Complete results would take too much memory for 100,000 files.
-
-    Whole results take too much memory for 100,000 files.
     """
 
     size: int

@@ -15,7 +15,7 @@ USER_BASE = PREFIX + "USER_BASE"  # The user's own PYTHONUSERBASE, or "".
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of the environment. A worker's gets this folder first on PYTHONPATH, and a hash seed.
+    """Return a copy of the environment. For a worker, put this folder first on PYTHONPATH and set a hash seed.
 
     With one hash seed, a set of strings has the same order in every worker, attempt and resumed run. The default is
     applied here and not by the operator, because a pod's `env` would override the user's `envFrom` and image.

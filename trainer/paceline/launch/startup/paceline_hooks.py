@@ -416,7 +416,7 @@ def _allow_init_after_distribute(dist: Any) -> None:
 
 
 class _DefaultTimeout(timedelta):
-    """A process group's default timeout. The subclass distinguishes it from a timeout that the script passed."""
+    """A timedelta that marks a process group's default timeout, as opposed to one that the script passed."""
 
 
 def _outlast_stall_limit(c10d: Any) -> None:

@@ -36,7 +36,7 @@ def chart(caption: str, stacks: Stacks, style: str, formatter: Formatter) -> Cha
 
 
 def _frames(stacks: Stacks, depth: int, start: float) -> Iterator[tuple[str, int, float, float]]:
-    """Yield each frame's name, depth, start and seconds. They are sorted by name, so that a refresh moves none."""
+    """Yield each frame's name, depth, start and seconds, sorted by name so that a page refresh does not move them."""
     callees = defaultdict(list)
     for frames, seconds in stacks:
         if depth < len(frames):

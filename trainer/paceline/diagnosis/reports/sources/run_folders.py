@@ -148,7 +148,10 @@ class Run:
 
 @dataclass(frozen=True)
 class ObservedRun(Run):
-    """One job under `paceline observe`, known only by its files. `folder` is that of the latest analysis in `root`."""
+    """One job under `paceline observe`, which is read only from its files.
+
+    `root` is the run folder, and `folder` is the subfolder with the latest analysis.
+    """
 
     root: Path
     period = 2.0
