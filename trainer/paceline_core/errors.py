@@ -81,10 +81,7 @@ class WorkerQuarantined(PacelineError):
 
 
 class BatchNeeded(PacelineError):
-    """The script failed in an epoch that a resume skips, because that epoch yields no batches.
-
-    The script is restarted, and then gets one dry-run batch in each such epoch.
-    """
+    """The script failed in an epoch that a resume skips. It is restarted with one dry-run batch in each such epoch."""
 
 
 class ProcessStopped(PacelineError):
