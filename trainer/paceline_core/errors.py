@@ -49,7 +49,11 @@ class UsageError(PacelineError):
 
 
 class ResultsNotSaved(PacelineError):
-    """A script has succeeded, but its pod could not save the results."""
+    """A pod could not save its results, whether its script succeeded, failed or was stopped.
+
+    It is also raised before the script starts, if the storage refuses writes or the files to restore do not fit on
+    the disk.
+    """
 
 
 class ModelMismatch(UsageError):
@@ -77,7 +81,7 @@ class WorkerQuarantined(PacelineError):
 
 
 class BatchNeeded(PacelineError):
-    """The script failed in the empty epochs that a resume skips, so it restarts with one batch in each."""
+    """The script failed in an epoch that a resume skips. It is restarted with one dry-run batch in each such epoch."""
 
 
 class ProcessStopped(PacelineError):

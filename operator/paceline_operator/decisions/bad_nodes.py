@@ -51,13 +51,13 @@ def excluded(observed: Observed, role: Role = Role.WORKER) -> tuple[str, ...]:
 
 
 def held_back(observed: Observed) -> list[Pod]:
-    """Return the unscheduled pods whose affinity still excludes a node that is allowed again."""
+    """Return the unscheduled pods to recreate, because their affinity excludes a node that is allowed again."""
     waiting = [pod for pod in observed.current if pod.excluded_nodes and pod.has_no_node]
     return [pod for pod in waiting if not pod.excluded_nodes.issubset(excluded(observed, pod.role))]
 
 
 def after_failures(observed: Observed, failed: Sequence[End]) -> PersistedState:
-    """Return the state with a strike against the node of these failures, unless they span several nodes."""
+    """Return the state with a strike added to the node where these failures occurred, if there is only one node."""
     suspects = [(observed.by_replica[end.replica], end) for end in failed if _is_suspicious(observed, end)]
     if len({pod.node for pod, _ in suspects}) != 1:
         return observed.state
@@ -97,7 +97,7 @@ def _is_suspicious(observed: Observed, end: End) -> bool:
 
 
 def after_report(observed: Observed, state: PersistedState) -> PersistedState:
-    """Return the state with what the training's latest report says about hanging and slow workers."""
+    """Return the state updated from the latest report: track the straggler, and add strikes to slow or hung nodes."""
     state = replace(state, nodes=_records(observed, state))
     if observed.reported_at is None:
         return state
@@ -147,7 +147,7 @@ def _workers(observed: Observed, ranks: frozenset[int]) -> list[Pod]:
 
 
 def _has_lasted(observed: Observed, state: PersistedState) -> bool:
-    """Return True if a report has confirmed the straggler after the required time.
+    """Return True if the pod has been the straggler for the required time, according to the latest report.
 
     Elapsed time without a new report is not enough.
     """

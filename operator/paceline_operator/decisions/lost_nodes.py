@@ -121,7 +121,7 @@ def is_stepping(observed: Observed) -> bool:
 
 
 def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
-    """Return True if the training itself has lost contact with a silent node."""
+    """Return True if the training itself, and not only the operator, has lost contact with an unresponsive node."""
     pods = observed.contacts.nodes[node]
     if observed.spec.replicated and any(pod.role is Role.SERVER for pod in pods):
         # The other servers first save the lost shard from their replica, and then fail.
@@ -136,7 +136,7 @@ def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
 
 
 def _end_of_broken_link(observed: Observed) -> dict[str, tuple[str, str]]:
-    """Choose the node to give up when some nodes cannot reach each other, and return it as `given_up` does.
+    """Choose the node to give up when some nodes cannot reach each other, and return it with a reason.
 
     It is the node with the most broken links. Ties go to a node without servers, and then to the one with the fewest
     pods.

@@ -51,7 +51,7 @@ def cause(observed: Observed, victims: Sequence[Pod]) -> End | None:
 
 
 def may_pass(behind: End) -> bool:
-    """Return True if the failure is a slow start, or another obstacle to starting that may resolve by itself."""
+    """Return True if the failure is a slow start, or another startup problem that may resolve by itself."""
     return behind.reason in (SLOW_START, *PASSING)
 
 
@@ -102,7 +102,7 @@ def can_retry(observed: Observed) -> bool:
 
 
 def begin_retry(observed: Observed, slow: End) -> Decision:
-    """Record that the pods that have started are to be recreated."""
+    """Return the decision that begins a retry of the start, in which the pods that have started are recreated."""
     return Decision(replace(observed.state, start_retry=slow.message), requeue_after=0)
 
 

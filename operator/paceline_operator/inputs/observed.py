@@ -127,7 +127,7 @@ class Observed:
 
     @cached_property
     def contacts(self) -> Contacts:
-        """Return which of the nodes answer."""
+        """Return a snapshot of which of the training's nodes are reachable."""
         return Contacts(self.pods, self.linked, self.probes, self.now)
 
     def ranks_of(self, pod: Pod) -> Sequence[int]:
@@ -142,7 +142,7 @@ class Observed:
         return self.pod_of_rank.get(rank) if self.spec.runs_command else rank // self.spec.workers.processes
 
     def is_transferring(self, pod: Pod) -> bool:
-        """Return True if the pod restores or stores its results, or holds them for the client."""
+        """Return True if the pod is restoring or uploading its results, or is holding them for the client."""
         is_busy = pod.results in (Outcome.TRANSFERRING, Outcome.RETRYING) and pod.uid in self.linked
         return is_busy and self.now < pod.results_since + TRANSFER_SECONDS
 
@@ -151,7 +151,7 @@ class Observed:
         return pod.terminating is not None and self.now > pod.terminating + self.settings.force_delete_seconds
 
     def replaces_alone(self, role: Role, ordinal: int) -> bool:
-        """Return True if losing this pod replaces only this pod, while the others continue or wait for it."""
+        """Return True if this pod is replaced individually when lost, while the others continue or wait for it."""
         if role is Role.COORDINATOR:
             return self.spec.replaces_coordinator and not self.servers_end
         if self.spec.stores_results and ordinal * self.spec.workers.processes in self.done:
@@ -199,7 +199,7 @@ class Observed:
 
     @property
     def coordinator_was_lost(self) -> bool:
-        """Return True if this attempt's workers may know a coordinator that is gone and has not been replaced."""
+        """Return True if the coordinator was lost in this attempt, and its replacement may not exist yet."""
         return COORDINATOR in self.state.delays
 
     @property
@@ -215,7 +215,7 @@ class Observed:
         return len(servers) == wanted and all(p.phase == "Succeeded" for p in servers)
 
     def _is_unneeded(self, pod: Pod) -> bool:
-        """Return True if the pod is a replacement that still has not exited well after all servers have ended."""
+        """Return True if the pod is a replacement that is still running long after all servers have ended."""
         if self.spec.results is not None:
             return False  # It may be waiting for the client to fetch its results.
         return pod.failures != 0 and self.servers_ended and self.now >= self._end_of_servers + UNNEEDED_SECONDS
@@ -226,7 +226,7 @@ class Observed:
 
 
 def failed_on_its_own(pod: Pod) -> bool:
-    """Return True if the pod's script or Paceline failed it, rather than a signal or another process."""
+    """Return True if the pod failed with an error in its script or in Paceline, not by a signal or a peer's failure."""
     if pod.phase != "Failed" or pod.stopped or pod.end is None:
         return False
     return 0 < pod.end.code <= SIGNALLED and not pod.end.details.get("victim")

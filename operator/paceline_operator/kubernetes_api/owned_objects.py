@@ -31,8 +31,8 @@ class OwnedObjects:
     ) -> None:
         """Create the missing objects.
 
-        `secret` is the training's last known Secret. `runs` means that a pod is only being replaced. `trusted` means
-        that running pods trust that Secret's CA and no other.
+        `secret` is the training's last known Secret. `runs` means that the training is running and only a pod is being
+        replaced. `trusted` means that running pods trust that Secret's CA and no other.
 
         Raises Conflict or ObjectRefused, the latter also if an object of the same name belongs to someone else.
         """
@@ -60,12 +60,15 @@ class OwnedObjects:
         self._settled[key] = subject.uid, versions
 
     def missed(self, listed: Mapping[tuple[str, Key], str]) -> set[Key]:
-        """Return the trainings with a deleted or changed object, given the current versions in `listed`."""
+        """Return the trainings whose Service or NetworkPolicy was deleted or changed, judging by `listed`."""
         candidates = ((kind, key) for key in list(self._settled) for kind in LISTED)
         return {key for kind, key in candidates if self.differs(kind, key, listed.get((kind, key)))}
 
     def differs(self, kind: str, key: Key, version: str | None) -> bool:
-        """Return True if this version (None if deleted) is unexpected, and make the next `update` check the object."""
+        """Return True if an object's resource version is not the last one seen, and make the next `update` check it.
+
+        `version` is None for a deleted object.
+        """
         if key not in self._settled or self._settled[key][1][kind] == version:
             return False
         del self._settled[key]
@@ -104,7 +107,10 @@ class OwnedObjects:
         return existing if repaired == existing else await self._cluster.replace_owned(repaired)
 
     async def _create_secret(self, subject: Subject, before: Object | None, again: bool, trusted: bool) -> None:
-        """Issue and upload certificates only if they are missing: for many workers they take a megabyte."""
+        """Issue certificates and create the Secret, unless a current one exists.
+
+        With many workers, the Secret takes a megabyte.
+        """
         old = None
         name = labels.secret_name(subject.name, subject.uid)
         if subject.scalings:

@@ -60,7 +60,7 @@ class CodeFiles:
         return [name for name in links if Path(os.path.realpath(self.folder / name)) not in sent]
 
     def warnings(self) -> list[str]:
-        """Return what the user may not expect of this selection."""
+        """Return warnings about the selection of files that may surprise the user."""
         keys = [name for name in self.sizes if file_selection.MAYBE_KEYS.match_file(name)]
         notes = (
             (self.withheld, "these credentials are not sent; pass what the script needs with --secret"),
@@ -90,7 +90,10 @@ class CodeFiles:
             return hashlib.file_digest(packed, "sha256").hexdigest()
 
     def _portable(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
-        """Drop a file's owner and time, so that the same code always gives the same archive. Keep links working."""
+        """Reset a tar member's owner, time and mode, so that the same code always gives the same archive.
+
+        An absolute link to a file in the folder is made relative, so that it still works in the pod.
+        """
         member.mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
         member.mtime = member.uid = member.gid = 0
         member.uname = member.gname = ""

@@ -33,7 +33,7 @@ STATE_FIELDS = (
 
 
 class TrainerProgress:
-    """The progress of one call of `train`. The constructor joins the training.
+    """A tracker of the progress of one call of `Trainer.train`. The constructor joins the training.
 
     `totals` returns the sums of losses and time that the Trainer keeps in private attributes, as entries of the state.
     """
@@ -195,7 +195,7 @@ class TrainerProgress:
 
 
 def _savable(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that a snapshot can hold. The script passes the others again."""
+    """Return the arguments that can be saved in a snapshot. The script passes the others again when it resumes."""
     found = {}
     for name, value in arguments.items():
         with suppress(TypeError):

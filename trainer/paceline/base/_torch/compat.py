@@ -85,7 +85,10 @@ def required(name: str, feature: str) -> Any:
 
 @contextmanager
 def required_layout(name: str, feature: str) -> Iterator[None]:
-    """Raise UsageError if the torch object that this context uses has other attributes or arguments than expected."""
+    """Return a context that converts AttributeError and TypeError to a UsageError about the torch object `name`.
+
+    Those errors mean that this torch's object has other attributes or arguments than `feature` expects.
+    """
     try:
         yield
     except (AttributeError, TypeError) as error:
@@ -103,7 +106,7 @@ def first_missing(owner: object, paths: Iterable[str]) -> str | None:
 
 
 def unsupported(name: str, feature: str, library: str = "torch", version: str = torch.__version__) -> str:
-    """Return the message that a library lacks something, with the cure for a version that is too old or too new."""
+    """Return the error message for an API that a library lacks, with advice if its version is too old or too new."""
     oldest, newest = versions.KNOWN_GOOD[library]
     good = f"{oldest} or newer" if versions.is_too_old(version, library) else newest
     upgrade = "" if versions.release(version) < versions.release(newest) else "upgrade Paceline, or "

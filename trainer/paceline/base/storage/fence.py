@@ -1,4 +1,4 @@
-"""Fences: small files by which a pod that was replaced, but still reaches the storage, learns that it must stop.
+"""Fences: small files in the storage that tell a pod that it has been replaced and must stop writing.
 
 The *holder* of a fence writes its claim when it starts, and polls the file from then on. A claim with a higher epoch
 supersedes it, and so does a later claim with the same epoch. It overwrites a claim with a lower epoch.
@@ -77,9 +77,9 @@ class Fence:
             raise error
 
     def await_contest(self) -> None:
-        """Wait and poll again if the first poll found a newer claim, to see whether that claim's owner is alive.
+        """If the first poll found a newer claim, wait and poll again to see whether that claim's owner is alive.
 
-        A live owner writes its claim back. Raises Superseded in that case.
+        A live owner writes its claim back, and this method then raises Superseded.
         """
         if self._has_started and self._is_newer(self._first):
             time.sleep(CONTEST_POLLS * self._launch.timeouts.fence)

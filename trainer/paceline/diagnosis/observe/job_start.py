@@ -96,7 +96,7 @@ def of_ranks(records: Sequence[StartRecord]) -> dict[int, StartRecord]:
 
 
 def evidence(records: Sequence[StartRecord]) -> list[Starting]:
-    """Convert the records for `failures.starts`, leaving out the ranks' helper processes."""
+    """Convert the start records to the input of `failures.starts`, leaving out the ranks' helper processes."""
     chosen = of_ranks(records)
     kept = (each for each in records if each.rank is None or each.stage != Stage.ALONE or chosen[each.rank] is each)
     return [_starting(record) for record in kept]
@@ -108,7 +108,7 @@ def _starting(record: StartRecord) -> Starting:
 
 
 class StartNotes:
-    """The reporter of one job's slow start. `note` describes the start, or is None while it looks normal."""
+    """A monitor that reports a job's slow start. `note` describes the start, or is None while it looks normal."""
 
     def __init__(self, stall_seconds: float, now: float) -> None:
         self.note: str | None = None

@@ -88,7 +88,7 @@ def _called(stack: Sequence[Site]) -> str:
 
 @lru_cache(maxsize=4096)
 def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
-    """Interpret a stack."""
+    """Return a stack's `Reading`: what the thread is doing, and which line is responsible."""
     while stack and stack[-1].module.endswith(HOOKS):
         stack = stack[:-1]  # The first Python code after a garbage collection is the hook that times it.
     if not stack:
@@ -153,7 +153,7 @@ def _activity(stack: Sequence[Site], is_in_model: bool) -> Activity:
 def _split(stack: Sequence[Site]) -> tuple[Site, Sequence[Site]]:
     """Return the innermost frame of the user's code, and the frames that it calls.
 
-    Without one, return the innermost frame and the whole stack.
+    If the stack has no frame of the user's code, return the innermost frame and the whole stack.
     """
     for index in reversed(range(len(stack))):
         if stack[index].owner is Owner.USER:
@@ -192,7 +192,7 @@ def _frames(stack: Sequence[Site], model: int | None) -> Frames:
 
 
 def _is_plumbing(site: Site) -> bool:
-    """Return True for a frame that only passes a call on: that of a decorator, or of a launcher's stub."""
+    """Return True for a frame that only forwards a call, such as a decorator's wrapper or a launcher's stub."""
     if site.owner is Owner.LIBRARY and (site.is_closure or site.module == "__main__"):
         return True
     if site.is_closure and site.module == "torch.optim.lr_scheduler":

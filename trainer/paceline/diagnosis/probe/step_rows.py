@@ -68,7 +68,7 @@ class StepRow:
             marks.wait()
 
     def settle(self) -> bool:
-        """Compute the phases. Return False if the device has not finished the step."""
+        """Compute the step's phase durations and return True, or return False if the device has not finished it."""
         self.queued = self.step
         if (marks := self.step.device) is not None:
             if not marks.is_finished():
@@ -88,10 +88,10 @@ class StepRow:
 
 
 class StepExporter:
-    """A receiver of a worker's measurements, which passes them to a monitoring system. This one drops them."""
+    """A base class for passing a worker's measurements to a monitoring system. Its own methods do nothing."""
 
     def export_steps(self, rows: Sequence[StepRow], reported: Sequence[ReportedStep]) -> None:
-        """Export settled steps. `reported` has the report of each row."""
+        """Export finished steps. `reported` has the `ReportedStep` of each row."""
 
     def export_values(self, values: Mapping[str, Number]) -> None:
         """Export the values that the script has reported."""
@@ -111,7 +111,7 @@ class StepReports:
         self._reported = 0  # Steps.
 
     def steps(self, rows: Sequence[StepRow]) -> list[ReportedStep]:
-        """Return the report rows of settled steps, and add up their sampled stacks."""
+        """Return the report rows of finished steps, and add their sampled stacks to the totals."""
         if rows:
             self.latest = rows[-LATEST_STEPS:]
         pauses = self._pauses.recent()

@@ -98,7 +98,10 @@ class Relay:
         start_without_signals(self._thread)
 
     def finish(self, end: CommandEnd, seconds: float) -> Verdict:
-        """Pass on the rest and the command's end within `seconds`, and return the coordinator's last verdict."""
+        """Send the remaining records and the command's exit to the coordinator, and return its last verdict.
+
+        This waits for at most `seconds`.
+        """
         self._end = end
         self._has_ended.set()
         self._thread.join(seconds)
@@ -160,7 +163,7 @@ class Relay:
         self._unsent.append(RanksMessage(RankRecord(measured.group, rank, replace(record, stacks=None))))
 
     def _begin(self, group: Group) -> RankMetrics:
-        """Forget the previous group, and return the metrics of this one."""
+        """Reset the state for a new start of the ranks, and return its newly registered metrics."""
         if self._exported is not None:
             self._metrics.registry.unregister(self._exported.instruments)
         exported = RankMetrics(self._launch.training, metric_series.level(self._launch.spec))
@@ -174,7 +177,7 @@ class Relay:
         return exported
 
     def _why_unmeasured(self) -> str:
-        """Return why no rank will be measured, or "" if one still may."""
+        """Return the reason why no rank can be measured, or "" if a rank may still be measured."""
         if not self._probe_file.exists():
             # The hooks create the file before they import torch, so it is checked again afterwards.
             lacks_hooks = tree.has_loaded_torch() and not self._probe_file.exists()

@@ -1,4 +1,4 @@
-"""The history of a local run: ask the failure table about its failures, and record its restarts and its goodput.
+"""Track a local run's attempts: apply the failure policy to its failures, and record its restarts and goodput.
 
 A script that uses torch.distributed itself keeps its own checkpoints, so it is restarted without `spec.checkpoint`. If
 the manifest sets `backoffLimit`, its errors are retried too, as in a cluster.
@@ -70,12 +70,18 @@ class RunHistory:
         self._shortfalls = {"skipped_updates": 0, "failed_saves": 0}  # Of earlier attempts and coordinators.
 
     def observe(self, status: Mapping[str, Any] | None) -> None:
-        """Learn from a status what kind of script runs. A replacement coordinator does not know."""
+        """Record whether the script is unmodified, if the status says so.
+
+        A replacement coordinator's status does not.
+        """
         if status and status.get("native") is not None:
             self.is_unmodified = bool(status["native"])
 
     def book_time(self, status: Mapping[str, Any] | None, is_final: bool = False) -> None:
-        """Add the time in a status to the ledger. A final one was written at an unknown earlier time."""
+        """Add the time that a status reports to the goodput ledger.
+
+        `is_final` means that the status was written at exit, at an unknown earlier time.
+        """
         if status and status.get("goodput"):
             now = self.seconds()
             spent = TimeSpent.of(GoodputStatus(**status["goodput"]), status["version"], None if is_final else now)
@@ -86,7 +92,10 @@ class RunHistory:
         return time.monotonic() - self.began
 
     def judge(self, ends: Sequence[End], is_replaceable: Callable[[End], bool] = lambda _: False) -> Verdict:
-        """Return the failure table's verdict. `replaced` or `prepare_restart` records it."""
+        """Return the failure policy's verdict on these failures.
+
+        The caller records it with `replaced` or `prepare_restart`.
+        """
         spec = self._spec
         is_replay = self.request.replay is not None
         own = Policy(
@@ -185,7 +194,10 @@ class RunHistory:
         return f"{why}. All processes restart from {origin} ({count}){skipped}"
 
     def _skip_checkpoint(self) -> None:
-        """Rule out this attempt's checkpoint. If the run began with it, the one before becomes its beginning."""
+        """Mark this attempt's checkpoint as damaged.
+
+        If the run started from that checkpoint, treat the previous one as the run's starting point.
+        """
         if self._resumed is None or self._resumed in self._damaged:
             raise CheckpointDamaged(f"{self.request.resume}: no other checkpoint is left")
         self._damaged.append(self._resumed)

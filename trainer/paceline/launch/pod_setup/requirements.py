@@ -125,7 +125,7 @@ def _install(python: ImagePython, arguments: list[str], private: set[str], folde
 
 
 def _pip(python: ImagePython) -> list[str]:
-    """Return the Python arguments that run pip: the image's pip, or else the one that Paceline has brought."""
+    """Return the Python arguments that run pip: the image's pip, or else the one in the pod's copy of Paceline."""
     safe_path = ["-P"] if python.is_recent else []
     if paceline_runtime.IS_COPY and not python.has_pip:
         return [*safe_path, os.path.join(paceline_runtime.unpacked("pip"), "pip/__pip-runner__.py")]
@@ -133,7 +133,7 @@ def _pip(python: ImagePython) -> list[str]:
 
 
 def _variables(scratch: Path) -> dict[str, str]:
-    """Return pip's environment."""
+    """Return the environment variables with which to run pip."""
     variables = {**os.environ, "TMPDIR": str(scratch), "GIT_TERMINAL_PROMPT": "0"}
     if paceline_runtime.IS_COPY:  # Otherwise pip would look for a requirement `paceline` in its index.
         paths = [os.path.join(paceline_runtime.ROOT, "metadata"), os.environ.get("PYTHONPATH")]

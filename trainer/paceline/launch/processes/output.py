@@ -1,4 +1,4 @@
-"""Copy a process's output to the terminal, a tail and a file."""
+"""Copy a process's output to the terminal, to a log file, and to a buffer of its last bytes."""
 
 import os
 import select
@@ -34,10 +34,10 @@ class RawStream:
 
 
 class Output:
-    """The output of one process.
+    """A copier of one process's output.
 
-    The tail and the file get every byte. The terminal gets lines, with a progress bar's state now and then. Each pipe
-    has a thread, which keeps reading after an error, or the process would block.
+    The tail buffer and the log file get every byte. The terminal gets whole lines, and a progress bar's state from time
+    to time. Each pipe has a thread, which keeps reading after an error, because the process would otherwise block.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Output:
 
 
 def _shown(show: Show, lines: list[bytes]) -> Show:
-    """Show the lines, and return the function for the next ones. After an error, it does nothing."""
+    """Call `show` with the lines, and return it for the next call. If it fails, return a function that does nothing."""
     try:
         show(lines)
     except Exception as error:

@@ -15,7 +15,7 @@ USER_BASE = PREFIX + "USER_BASE"  # The user's own PYTHONUSERBASE, or "".
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return a copy of the environment. A worker's gets this folder first on PYTHONPATH, and a hash seed.
+    """Return a copy of the environment. For a worker, put this folder first on PYTHONPATH and set a hash seed.
 
     With one hash seed, a set of strings has the same order in every worker, attempt and resumed run. The default is
     applied here and not by the operator, because a pod's `env` would override the user's `envFrom` and image.
@@ -37,7 +37,10 @@ def with_hooks(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def _user_base(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for the user site of a pod's copy; see images/runtime/paceline_user_site.py."""
+    """Return the variables that point Python's user site to the pod's copy of Paceline.
+
+    See images/runtime/paceline_user_site.py.
+    """
     if not paceline_runtime.IS_COPY or USER_BASE in variables:
         return {}
     own = os.path.join(paceline_runtime.ROOT, "user-base")

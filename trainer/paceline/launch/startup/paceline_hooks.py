@@ -87,7 +87,10 @@ class _LibraryFinder(_Finder):
 
 
 class _OwnPackages(MetaPathFinder):
-    """A finder of the Paceline that this file belongs to. The other packages in ROOT may be for another Python."""
+    """An import finder for the Paceline packages that this file belongs to.
+
+    It ignores the other packages in ROOT, which may be built for another Python.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         del path
@@ -413,7 +416,7 @@ def _allow_init_after_distribute(dist: Any) -> None:
 
 
 class _DefaultTimeout(timedelta):
-    """A process group's default timeout. The subclass distinguishes it from a timeout that the script passed."""
+    """A timedelta that marks a process group's default timeout, as opposed to one that the script passed."""
 
 
 def _outlast_stall_limit(c10d: Any) -> None:

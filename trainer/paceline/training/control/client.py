@@ -182,7 +182,7 @@ class ControlClient:
             return bool(self._states or self._resumed_step)
 
     def _try(self, *actions: Callable[[], None]) -> None:
-        """Run these functions. On a failure, warn and leave the rest for next time, so that training continues."""
+        """Call each of `actions`. On an error, warn and skip the remaining ones, so that training continues."""
         try:
             with beside_captures():  # Reports read the device's events.
                 for each in actions:
@@ -197,7 +197,7 @@ class ControlClient:
         self._try(self._send_states)
 
     def _flush(self, everything: bool = False) -> None:
-        """Send the reporter's steps and values, and what else is queued for the next report."""
+        """Send a report with the finished steps, the reported values and everything else that is queued."""
         with self._lock:
             readers = self._checksums
             self._checksums = []

@@ -1,4 +1,4 @@
-"""The control plane's one record of each worker. `Membership` owns the records, and alone changes them."""
+"""The control server's record of each worker. Only `Membership` changes these records."""
 
 import math
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ class Activity(StrEnum):
 
 
 class SnapshotAge(NamedTuple):
-    """The update count of a worker's newest snapshot, and when that was stored."""
+    """The update count of a worker's newest snapshot, and the time at which it was stored."""
 
     step: int
     stored: float

@@ -70,7 +70,7 @@ class ControlPlane:
         )
 
     def can_resume(self, worker: int) -> bool:
-        """Return True if a replacement could get to where this worker is."""
+        """Return True if a replacement could resume from this worker's current position."""
         return worker_loss.can_resume(self.membership.members[worker], self.situation())
 
     def poll_absence(self) -> None:
@@ -93,7 +93,7 @@ class ControlPlane:
         self.statistics.gathered()
 
     def announce_servers_end(self) -> None:
-        """Record that a server is terminating, so that no worker is replaced alone any more."""
+        """Record that a server is terminating, so that lost workers are no longer replaced individually."""
         self.servers_end = True
 
     def judge_gradients(self, group: int, reports: GradientReports) -> dict[int, WorkerQuarantined]:
@@ -109,7 +109,10 @@ class ControlPlane:
         self.finiteness.check(worker for worker, member in members.items() if member.activity is Activity.TRAINING)
 
     def record_share(self, worker: int, steps: int, was_replaced: bool) -> None:
-        """Record a finished worker's steps. After the last worker, raises UsageError if one did not do its share."""
+        """Record a finished worker's step count.
+
+        After the last worker, raise UsageError if a replacement ended early.
+        """
         shares = self.membership.record_share(worker, steps, was_replaced)
         if shares is not None and not self.servers_end:
             check_shares(shares, self._knobs)

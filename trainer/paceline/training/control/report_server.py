@@ -48,7 +48,7 @@ STATES_AT_ONCE = 4  # The most resume states held in memory while they are sent 
 
 
 class SnapshotMirror(Protocol):
-    """A second location for workers' states: another server, or files in the run folder."""
+    """The interface of a second location for workers' snapshots: another server, or files in the run folder."""
 
     def store(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
@@ -58,7 +58,7 @@ class SnapshotMirror(Protocol):
 
 
 class ReportServer:
-    """The other end of every worker's `ControlClient`, on the control server.
+    """The control server's handler for the connections from the workers' `ControlClient`s.
 
     Each report connection's thread runs `serve`. `leave` stops the training from waiting for a finished worker, and
     `decided_steps` returns a worker's number of decided steps, or 0 if that is the update count.

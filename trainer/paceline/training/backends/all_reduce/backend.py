@@ -68,7 +68,7 @@ class RingBackend(TrainingBackend):
         self._member.control.abort()
 
     def snapshot_captured(self, with_changes: bool) -> None:
-        """Copy this worker's part of the checkpoint, so that later steps do not change it."""
+        """Copy this worker's part of the checkpoint now, so that later steps do not change it."""
         self._checkpoints.take_parts(with_changes)
 
     def send_snapshot(self, checkpoint: int, state: bytes | str) -> None:
@@ -151,7 +151,7 @@ class AllReduceBackend(RingBackend):
         self._member.resume_after(self._checkpoints.step)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer, total_steps: int | None) -> None:
-        """Give all workers the same weights, and average this model's gradients from now on."""
+        """Add a model and its optimizer: give all workers the same weights, and average gradients from now on."""
         del total_steps
         if any(group.optimizer is optimizer for group in self._groups):
             raise UsageError(ALREADY_DISTRIBUTED)
@@ -199,7 +199,7 @@ class AllReduceBackend(RingBackend):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without reducing them."""
+        """Return a context in which gradients accumulate without being reduced."""
         self._pause(True)
         try:
             yield
@@ -208,7 +208,7 @@ class AllReduceBackend(RingBackend):
 
     @contextmanager
     def dry_run(self) -> Iterator[DryRun]:
-        """Reduce no gradients and make no steps."""
+        """Return a context in which no gradients are reduced and no steps are made."""
         self._in_dry_run = True
         self._pause(True)
         try:
@@ -289,7 +289,10 @@ class AllReduceBackend(RingBackend):
         return [tensor for number in range(len(self._groups)) for tensor in self._state.untrained(number)]
 
     def for_checkpoint(self, snapshot: WorkerSnapshot) -> WorkerSnapshot:
-        """Add the optimizers' extra state. It is the same on all workers, so only worker 0 stores it."""
+        """Return the snapshot with the optimizers' extra state.
+
+        It is the same everywhere, so only worker 0 stores it.
+        """
         extras = self._checkpoints.optimizer_extras()
         return replace(snapshot, optimizer_extras=[] if extras and self.launch.ordinal else extras)
 

@@ -57,7 +57,7 @@ CAPTURED_EARLY = (
 
 
 class Waits(Protocol):
-    """The receiver of timing events: when gradients are ready, and while this worker waits for the others."""
+    """A listener for when gradients are ready, and when this worker starts and stops waiting for the others."""
 
     gradient_ready: Callable[[torch.Tensor], None]
 
@@ -188,7 +188,7 @@ class Reducer:
         self._pending = False
 
     def keep(self) -> None:
-        """Start keeping the mean gradients of each last reduction, so that a worker that missed it can get them."""
+        """Start keeping the mean gradients of the latest reduction, so that a worker that missed it can get them."""
         self._keeps = True
         self._plan()
 
@@ -213,7 +213,10 @@ class Reducer:
         self._received = received if passes < reached else None
 
     def mean_of(self, workers: Sequence[int], own: int) -> None:
-        """Average over only these workers from the next bucket on. Any other worker contributes zeros."""
+        """Average over only `workers` from the next bucket on.
+
+        If this worker (`own`) is not one, it contributes zeros.
+        """
         self._count = len(workers)
         self._adds = own in workers
         self._configure_buckets()
@@ -367,7 +370,7 @@ class Reducer:
         return ready
 
     def _collect(self, bucket: ViewBucket) -> None:
-        """Free the memory of a complete bucket's gradients, although it cannot be sent yet."""
+        """Move a complete bucket's gradients into its buffer to free their memory, before it can be sent."""
         try:
             with torch.no_grad():
                 bucket.collect()
@@ -389,7 +392,7 @@ class Reducer:
         return True
 
     def _second_gradient(self, index: int) -> None:
-        """Stop sending early, because a nested pass produced a second gradient for a parameter.
+        """Stop sending buckets during the backward pass, because a nested pass gave a parameter a second gradient.
 
         The first pass sends nothing early, in order to detect this. Raises UsageError if the bucket was already sent.
         """

@@ -21,7 +21,10 @@ log = logging.getLogger("paceline")
 
 
 class CallSite(NamedTuple):
-    """The data position of a collective call, used to match a replacement's call to the original one."""
+    """The data position at which the script called a collective.
+
+    It matches a replacement's call to the original one.
+    """
 
     data: str = ""  # The label of its data position.
     in_steps: bool = False  # It is within an epoch.
@@ -88,7 +91,10 @@ class StoreClient:
             return values
 
     def first(self, name: str, value: str, waits_for: str) -> str:
-        """Return the first value that worker 0 stored under this name, which a replacement of worker 0 gets too."""
+        """Return the first value that worker 0 stored under this name.
+
+        A replacement of worker 0 gets the same value.
+        """
         with self._lock:
             return self._ask(requests.FirstValue(name, value, waits_for))
 

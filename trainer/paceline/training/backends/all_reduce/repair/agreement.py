@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Content(StrEnum):
-    """The data of one optimizer group that a worker can send to another."""
+    """A kind of data that one worker can send to another in a rebuilt ring, for one optimizer group."""
 
     MODEL = "model"  # With the optimizer's state.
     BUFFERS = "buffers"  # The small buffers of the last broadcast.
@@ -20,7 +20,7 @@ class Content(StrEnum):
 
 @dataclass(frozen=True)
 class Shares:
-    """One worker's progress in its data. `divides` says whether the data can be resharded here."""
+    """One worker's progress in its data. `divides` is True if the data can be resharded at this point."""
 
     divides: bool
     members: list[int]  # The workers that share the data.
@@ -33,7 +33,7 @@ class Shares:
 
 @dataclass(frozen=True)
 class Resharding:
-    """A resharding of the data, which takes effect `after` this many reductions."""
+    """A planned redistribution of the data among the workers, which takes effect after `after` reductions."""
 
     after: int
     members: list[int]  # The workers that share the data afterwards.
@@ -43,7 +43,7 @@ class Resharding:
 
 @dataclass(frozen=True)
 class Position:
-    """One worker's progress. Lists have one entry per optimizer group."""
+    """One worker's progress when the ring broke. Each list has one entry per optimizer group."""
 
     updates: list[int]  # Optimizer steps.
     passes: list[int]  # Completed reductions.
@@ -57,7 +57,7 @@ class Position:
 
 @dataclass(frozen=True)
 class Handover:
-    """One transfer between two workers."""
+    """One transfer of state from one worker to another in a rebuilt ring."""
 
     what: Content
     source: int
@@ -65,7 +65,10 @@ class Handover:
 
 
 class Agreement:
-    """The conclusions that every worker draws from all positions. A replacement has no position."""
+    """The plan for continuing after a ring broke, which every worker computes from all workers' `Position`s.
+
+    A replacement worker has no position.
+    """
 
     def __init__(self, members: Mapping[int, Position | None]) -> None:
         self._known = {worker: position for worker, position in sorted(members.items()) if position is not None}
@@ -126,7 +129,7 @@ class Agreement:
         return Resharding(passes + shares.under_way, members, shares.members, lost)
 
     def divided_between(self) -> list[int]:
-        """Return the workers that shared the data when the ring broke, or nothing if it cannot be resharded."""
+        """Return the workers that shared the data when the ring broke, or an empty list if it cannot be resharded."""
         newest = self._newest_shares()
         return [] if newest is None else newest[1].members
 
@@ -142,12 +145,16 @@ class Agreement:
         return max(candidates, key=lambda position: (position[0], position[1].under_way, len(position[1].lost)))
 
     def _is_sharded_among_present(self, shares: Shares) -> bool:
-        """Return True if the data is shared by the present workers, or will be once this worker has caught up."""
+        """Return True if the data is divided among exactly the present workers, or will be after a resharding."""
         here = sorted([*self._known, *self._replacements])
         return (not shares.lost and shares.members == here) or shares.perhaps == self.divided_between() == here
 
     def handovers(self, group: int) -> list[Handover]:
-        """Return the transfers in order: everything for a replacement, and for others what they did not complete."""
+        """Return the state transfers for an optimizer group, in order.
+
+        A replacement receives everything, and other workers receive the results of the operations that they did not
+        complete.
+        """
         model = self._first(lambda position: position.updates[group] == self.updates(group))
         buffers = self._first(lambda position: position.exchanges[group] == self.exchanges(group))
         means = self._holder(group)
@@ -177,7 +184,7 @@ class Agreement:
         return "some workers are more than a step behind" if behind < -1 else None
 
     def _holder(self, group: int) -> int | None:
-        """Return a worker that has the means of the last reduction, or None."""
+        """Return a worker that has the mean gradients of the last reduction, or None."""
         reached = self.passes(group)
         return next(
             (w for w, position in self._known.items() if position.passes[group] == reached and position.holds[group]),

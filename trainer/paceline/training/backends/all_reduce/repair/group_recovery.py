@@ -108,7 +108,7 @@ class GroupRecovery:
         return None
 
     def obstacle_to_replacement(self) -> str | None:
-        """Return the reason why a replacement could not start at the last batch request, or None."""
+        """Return the reason why a replacement could not start at the last batch request, or None if it could."""
         if self._stepped:
             return "a step was made after the batch was requested"
         if any(watcher.has_changed() for watcher in self._at_request):
@@ -192,7 +192,8 @@ class GroupRecovery:
     def verify_rejoin(self) -> None:
         """Check, at a replacement's first reduction, that its state equals the others'. Raises PeerLost.
 
-        This catches a script that changes the weights between the batch request and here, and so changed them twice.
+        This catches a script that changes the weights between the batch request and the reduction, because the
+        replacement would apply that change a second time.
         """
         received = self._to_verify
         if received is None:

@@ -27,13 +27,13 @@ Joined = Callable[[int], None]
 
 
 class DataProgress(Message, frozen=True):
-    """The part of a worker's `Shares` that the coordinator reads."""
+    """The fields of a worker's `Shares`, its progress in the data, that the coordinator reads."""
 
     divides: bool = False  # Its data can be redistributed.
 
 
 class Progress(Message, frozen=True):
-    """The part of a worker's `Position` that the coordinator reads."""
+    """The fields of a worker's `Position`, its progress in the training, that the coordinator reads."""
 
     updates: list[int]
     shares: DataProgress | None = None
@@ -189,7 +189,7 @@ class Regrouping:
             return NewRing(meeting.generation, positions, meeting.without, other)
 
     def waits_for(self) -> set[int]:
-        """Return the workers missing from the rendezvous, provided that the others could redistribute their data."""
+        """Return the workers missing from the rendezvous. The set is empty if the others' data cannot be resharded."""
         with self._membership.changed:
             arrived = self._meeting.arrivals
             if self._meeting.is_complete or not all(member.divides for member in arrived.values() if not member.is_new):
@@ -197,7 +197,10 @@ class Regrouping:
             return set(range(self._membership.world_size)) - arrived.keys() - self._membership.dropped
 
     def is_dispensable(self, worker: int) -> bool:
-        """Return True if the others can finish without this lost worker. The lowest rank is needed for the weights."""
+        """Return True if the others can finish without this lost worker.
+
+        They need the lowest rank, which writes the weights.
+        """
         with self._membership.changed:
             return worker in self._membership.dropped and worker != min(self._ring)
 
@@ -218,7 +221,7 @@ class Regrouping:
             return {*self._meeting.arrivals} if self._meeting.is_complete else set()
 
     def lose(self, worker: int) -> None:
-        """Retire the newest group's keys if it includes this lost worker, so that workers still forming it regroup."""
+        """Remove the newest group's keys if it includes this lost worker, so workers still forming it start over."""
         with self._membership.changed:
             if worker in self.members():
                 self._retire(self._meeting.generation)
@@ -226,7 +229,7 @@ class Regrouping:
     def lacks_only_lost(self) -> bool:
         """Return True if all workers that the rendezvous waits for have left or are lost.
 
-        Only then is it known whether their data can be resharded.
+        Only then is it known whether the data can be resharded.
         """
         with self._membership.changed:
             return self.waits_for() <= self._membership.absent()
@@ -249,7 +252,7 @@ class Regrouping:
                 self._membership.changed.notify_all()
 
     def has_replacement(self) -> bool:
-        """Return True if a replacement is waiting, so that the others should rebuild the group that lacks it."""
+        """Return True if a replacement is waiting to join, so that the other workers should rebuild the ring."""
         with self._membership.changed:
             # If one has left, the others are about to finish too.
             if self._meeting.is_complete or self._membership.left:

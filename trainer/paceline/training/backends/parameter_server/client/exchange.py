@@ -94,7 +94,7 @@ ONE_GRADIENT = LocalRound()
 
 @dataclass(frozen=True)
 class PendingPush:
-    """A push in flight: its commits, the script's changes that it carries, and when sending began."""
+    """A push in flight: its commits, the script's parameter changes that it carries, and when sending began."""
 
     commits: Sequence[Commit]
     changed: Changed
@@ -199,7 +199,7 @@ class Exchange:
         return last
 
     def push(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> PendingPush:
-        """Start a push. The gradients' memory must stay untouched until `take` returns."""
+        """Start pushing the gradients to the servers. Their memory must not change until `take` returns."""
         if self.number and weight_checksum.due(self.number, None):
             self.untrained.find_missed()
         # All of these are started before any is read, so that the host waits for a device once.
@@ -451,7 +451,7 @@ class Exchange:
                     self._queue(FrameKind.INITIAL, shard.ordinal, bucket.index, pieces, self._targets.transfers)
 
     def _push_changed_rows(self, changes: Mapping[int, Ids | None]) -> None:
-        """Send the script's changes to tables."""
+        """Send the embedding rows that the script has changed to the servers."""
         for ordinal, connection in enumerate(self._connections.first_lanes):
             for number, pieces in enumerate(self.tables.changed_rows(changes, ordinal) if self.tables else ()):
                 connection.push(self._header(FrameKind.CHANGED_ROWS, bucket=number), pieces)
@@ -464,7 +464,8 @@ class Exchange:
     def _discard_loaded(self, absent: list[int], changed: Changed) -> list[int]:
         """Discard the state that a replacement's script has loaded, because the servers' state is newer.
 
-        Return the indexes of the parameters that have no valid gradient.
+        Return the indices of the parameters without a valid gradient: all of them if the script changed any weights,
+        and otherwise `absent`.
         """
         log.warning("the training is at version %d, so the state that the script loaded is ignored", self.version)
         self._state.drop()
@@ -495,7 +496,7 @@ class Exchange:
         return self._connections.commit(header, payload, untrained, self._state.pack, rows)
 
     def _find_slowest_server(self, found: Sequence[PushAnswer]) -> None:
-        """Record which server took the longest for its update and this step's pulls, and how long."""
+        """Record which server spent the most time on this step's update and row pulls, and how long it took."""
         lanes = len(found) // len(self._connections.first_lanes)  # The answers are ordered by server.
         seconds = [
             answer.outcome.update_seconds + (self.tables.server_seconds[index // lanes] if self.tables else 0.0)
