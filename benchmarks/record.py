@@ -5,6 +5,7 @@ line in every step. The 1,000 pods are recorders in this process, each with one 
 """
 
 import os
+import secrets
 import shlex
 import socket
 import statistics
@@ -71,10 +72,13 @@ def _pods(server: s3.S3Server, endpoint: str, folder: Path, command: list[str]) 
     """Return a command that runs a coordinator's pod and one worker's."""
     document = manifest(["torchrun"], "AllReduce", workers=1, security={"transport": "Insecure"})
     document["spec"]["workers"]["launcher"] = "Command"
+    document["spec"].pop("gradients", None)
     spec = validation.training(document).spec
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    worker = ProcessSettings(Role.WORKER, 0, "test", "a" * 32, spec, (address,), uid=UID, attempt=0)
+    worker = ProcessSettings(
+        Role.WORKER, 0, "test", "a" * 32, spec, (address,), run_id=secrets.token_hex(16), uid=UID, attempt=0
+    )
     coordinator = replace(worker, role=Role.COORDINATOR, listen=address, report=str(folder) if endpoint else None)
     record = settings_of(f"s3://{server.bucket()}").to_environment() | server.environment(endpoint) if endpoint else {}
 

@@ -7,6 +7,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from paceline.diagnosis.reports.sources.run_folders import Run
+from paceline.diagnosis.reports.story import run_story
 from paceline.launch.pod.pod_recorder import PodRecorder
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -71,3 +73,8 @@ def recorder_of(to, launch, on_state=lambda _: None, **settings):
     recorder = PodRecorder(settings_of(to, **settings), launch.timeouts.record_interval, on_state)
     recorder.begin(launch)
     return recorder
+
+
+def story_of(folder):
+    """Return the story of a local run that has ended."""
+    return run_story.read(folder, "test", Run(folder).result())

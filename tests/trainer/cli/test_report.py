@@ -101,7 +101,8 @@ def test_lag_is_the_median_wait_minus_the_workers_wait(tmp_path: Path) -> None:
 
 
 def check_needs_no_network_or_javascript(text: str, read: Reader) -> None:
-    assert [load for load in read.loads if load != "data:,"] == []
+    anchors = {f"#{name}" for name in re.findall(r' id="([^"]+)"', text)}
+    assert [load for load in read.loads if load != "data:," and load not in anchors] == []
     assert not {"script", "iframe", "object", "embed", "img", "base"} & set(read.tags)
     assert read.tags.count("link") == 1
     assert not re.search(r"@import|@font-face|url\(|expression\(", text)

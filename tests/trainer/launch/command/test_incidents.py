@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from paceline_core.lifecycle.timeouts import Timeouts
+from tests.support.records import story_of
 from tests.support.runs import LONGEST_SECONDS, command_manifest, environment, manifest
 
 pytestmark = pytest.mark.slow
@@ -103,6 +104,10 @@ def test_stall_timeout_restarts_a_job_that_hangs(tmp_path: Path, name: str) -> N
     assert "(restart 1 of 3)" in output
     stack = "worker-1: no stack" if name == "stopped" else f'train.py", line {LINE.partition(":")[2]}, in at'
     assert stack in output
+    story = story_of(tmp_path / "run")
+    (cost,) = story.costs
+    assert (story.result, cost.incident.action, stack in cost.stacks) == ("Succeeded", "restart", True)
+    assert cost.seconds > 4, "the lost time includes the hang"
 
 
 def repeated(statement: str) -> str:

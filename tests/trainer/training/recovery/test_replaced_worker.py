@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.records import story_of
 from tests.support.runs import Outcome, Reference, eventually
 from tests.support.script_edits import edited
 from tests.support.seeds import chosen_seed
@@ -52,6 +53,8 @@ def test_killed_worker_is_replaced_with_exact_result(
             (f"worker-{worker}", True)
         ]
         assert not (folder / "run/attempt-1").exists()
+        (cost,) = story_of(folder / "run").costs
+        assert (cost.incident.replica, cost.incident.action) == (f"worker-{worker}", "replace")
         for other in {0, 1, 2} - {worker}:  # The others repeat no step.
             assert seen(folder, other) == seen(expected.folder.parent, other)
         assert dict.fromkeys(seen(folder, worker)) == dict.fromkeys(seen(expected.folder.parent, worker))

@@ -1,4 +1,7 @@
-"""One pod's part of the record in one attempt: decide what it holds, and in which order that is uploaded."""
+"""Upload one pod's logs, events, measurements and exit status for one attempt.
+
+They are part of the training's record, which `paceline logs`, `describe` and `report` read after the pods are gone.
+"""
 
 import shutil
 import tempfile

@@ -65,7 +65,7 @@ class LoopTracker:
         self.max_steps_per_batch = max_steps_per_batch
 
     def position_reached(self) -> None:
-        """Record that an iteration has reached its first batch."""
+        """Record that a pass over a dataset has reached its first batch or, after a resume, its saved data position."""
         self.between_iterations = False
 
     def script_ended(self) -> None:
