@@ -138,7 +138,7 @@ def _many_pods(server: s3.S3Server, folder: Path) -> Iterator[str]:
 
 
 def _measure_steps(scratch: str) -> None:
-    """Write the files of a control server whose step log has reached the size that a record keeps."""
+    """Write the files of a control server whose step log has reached its limit."""
     log = StepLog(scratch)
     timeline = TimelineRecorder(0, time.time(), scratch)
     step = 0

@@ -19,7 +19,7 @@ OPTIMIZER_COLUMNS = {1: ("loss", "learning_rate")} | {
 LAST_COLUMNS = [column for pair in OPTIMIZER_COLUMNS.values() for column in pair][1:]
 FILE = "steps.csv"
 LAST_BYTES = 16 << 20  # The size of the file's tail that is searched first for each worker's latest step.
-RECENT_BYTES = 16 << 20  # The tail that a report in a cluster keeps: about 100,000 rows.
+RECENT_BYTES = 16 << 20  # The tail that a bounded log keeps: about 100,000 rows.
 
 
 class StepLog:

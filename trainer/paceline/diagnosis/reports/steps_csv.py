@@ -83,7 +83,9 @@ class StepCurves:
             self.before = max(0, version - 1)
         time = at - self.began
         self.seconds = max(self.seconds, time)
-        totals = self.workers.setdefault(worker, WorkerSteps())
+        if worker not in self.workers:
+            self.workers[worker] = WorkerSteps()
+        totals = self.workers[worker]
         totals.steps = totals.steps + 1
         totals.wall = totals.wall + wall
         totals.latency = totals.latency + latency

@@ -28,6 +28,7 @@ from paceline_core.story.events import Events
 from paceline_core.story.timeline import Timeline
 
 DETAILS_SECONDS = 300.0
+STEPS_BYTES = 8 << 20  # About 50,000 rows, which a report reads in two seconds. The timeline covers all steps.
 
 
 class AttemptRecord:
@@ -117,7 +118,7 @@ class AttemptRecord:
         for name in layout.DETAILS:
             with suppress(OSError):
                 if name == step_log.FILE:
-                    files[name] = step_log.recent_rows(self._steps_folder / name)
+                    files[name] = step_log.recent_rows(self._steps_folder / name, STEPS_BYTES)
                 elif self._has_logs or name != code_profile.FILE:  # Source text can hold secrets, as logs can.
                     files[name] = (self.scratch / name).read_bytes()
         return files
