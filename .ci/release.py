@@ -12,7 +12,7 @@ import helm_python
 
 ROOT = Path(__file__).parents[1]
 OTHERS = re.compile(
-    r"\.ci/constraints\.txt|.*/go\.(mod|sum)|CHANGELOG\.md|.*\.png|tests/releases/fixtures/.*"
+    r"\.ci/constraints\.txt|.*/go\.(mod|sum)|CHANGELOG\.md|.*\.(png|gz)|tests/releases/fixtures/.*"
     r"|benchmarks/(peers|slow_lines/__init__)\.py|docs/benchmarks\.md|.*/package-lock\.json|tests/cluster/test_own_images\.py"
 )  # in which no version is Paceline's
 GENERATED = (

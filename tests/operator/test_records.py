@@ -1,4 +1,4 @@
-"""Where the operator puts a training's record, what it tells the pods, and what the status says about it."""
+"""The operator chooses the location of a training's record, tells the pods, and shows its state in the status."""
 
 import asyncio
 from dataclasses import replace
