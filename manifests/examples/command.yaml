@@ -18,7 +18,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.4.1
+            image: localhost/paceline/trainer:0.5.0
             command:
               - sh
               - -ec
