@@ -5,6 +5,7 @@ import re
 import sys
 import time
 from collections.abc import Iterable
+from pathlib import Path
 
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, printable_log_line
@@ -14,6 +15,7 @@ from paceline.client.api import TRAININGS, Api
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_logs import LogOptions, NoPod
 from paceline.client.records import Record
+from paceline.diagnosis.reports.sources import run_folders
 from paceline.launch.record import layout
 from paceline.launch.record.stored_logs import LogQuery
 from paceline_core.errors import SpecError
@@ -32,6 +34,8 @@ def logs(options: argparse.Namespace) -> int:
         raise SpecError(["--previous shows a log that has ended, so it cannot be followed; remove one of the two"])
     name = options.name
     if "://" in name or ("/" in name and options.namespace is None):
+        if not records.is_address(name) and run_folders.at(name) is not None:
+            raise SpecError([f"{name}: is a run folder, whose logs are plain files; see {Path(name, 'logs')}"])
         record = Record.of_address(name, options.run_as_user)
         return _stored(
             record, Client(options.namespace, options.context).api if record.needs_cluster else None, options

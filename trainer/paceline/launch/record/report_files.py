@@ -193,7 +193,7 @@ class _Collection:
             process, _, text = line[layout.TIME_LENGTH + 1 : LINE_BYTES].decode(errors="replace").partition(" ")
             if layout.POD.fullmatch(process) and (process in logs or len(logs) < MAX_LOGS):
                 logs[process] += text + "\n"
-        return json_text.dumps(self._end(stored.writer) | {"logs": logs}).encode()
+        return json_text.dumps(self._end(stored.writer) | {"logs": logs or {stored.writer.pod: ""}}).encode()
 
 
 def _seconds(writer: Writer) -> float:
