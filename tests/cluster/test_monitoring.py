@@ -155,6 +155,13 @@ def replay(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         grafana.until_answered(lambda name=name: missing(watched.training(name)))
     for name in ("fleet", "operator"):
         grafana.until_answered(lambda name=name: missing(grafana.opened(watched.api, name, resolution="15s")))
+
+    def has_goodput_samples() -> bool:
+        """The goodput appears last, so its series may have only just begun."""
+        series = recent(watched.api, 2 * SCRAPES)
+        return all(len(values) >= 3 for labels, values in series if labels["__name__"].endswith(":ratio1h"))
+
+    wait_for(has_goodput_samples, "a few samples of the goodput")
     with replayed(tmp_path_factory.mktemp("replay"), recent(watched.api, 2 * SCRAPES)) as started:
         yield started
 
