@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -159,6 +160,7 @@ class Life:
         begun = filter(self._is_own, self.kubelet.begun.values())
         names = Counter((pod["metadata"]["name"], labels_of(pod)[labels.ATTEMPT]) for pod in begun)
         status = json.dumps(await self.status()).replace(self.namespace, "NAMESPACE")  # A failure's message names it.
+        status = re.sub(r"/record/[0-9a-f-]{36}", "/record/UID", status)
         return Outcome(without_times(json.loads(status)), owned, dict(names))
 
     async def status(self) -> Object:

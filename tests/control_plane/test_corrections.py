@@ -16,6 +16,20 @@ from tests.operator.builders import a_spec
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
+async def until_garbage_collector_has_seen_all_pods(team: Operated) -> None:
+    """Wait for a later orphan to be collected. A deletion in the foreground waits only for the pods that it knows."""
+    folder = f"/api/v1/namespaces/{team.namespace}/pods"
+    owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "00000000-0000-4000-8000-000000000000"}
+    spec = {"schedulerName": "none", "containers": [{"name": "main", "image": "unused"}]}
+    metadata = {"name": "orphan", "ownerReferences": [owner]}
+    await team.admin.create(folder, {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+
+    async def is_collected() -> bool:
+        return "orphan" not in [each["metadata"]["name"] for each in await team.admin.items(folder)]
+
+    await until(is_collected, "the garbage collector")
+
+
 async def correct_and_delete(team: Operated) -> None:
     folder, spec = TRAININGS.format(team.namespace), a_spec(runPolicy={"backoffLimit": 0})
     pod = spec["workers"]["template"]["spec"]
@@ -39,6 +53,8 @@ async def correct_and_delete(team: Operated) -> None:
 
     slow = path(pods()[0])
     await team.admin.change(slow, {"metadata": {"finalizers": ["example.com/slow"]}})
+    await until_garbage_collector_has_seen_all_pods(team)
+    await until(lambda: has_pods(3, "Running"), "only the training's pods")
     await team.admin.delete(f"{folder}/digits", propagationPolicy="Foreground")
     await until(lambda: has_pods(1, "Failed"), "the other pods to go")
     assert len(await team.admin.items(folder)) == 1
