@@ -215,7 +215,9 @@ def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, use
         user.paceline("delete train")
         report = user.folder / user.paceline("report pvc://checkpoints/saved/train").partition(":")[0]
         assert (report.parent / "logs/ps-0.log").exists()
-        user.is_refused("report pvc://checkpoints/other", "pvc://checkpoints/other: has no saved report")
+        *progress, error = user.paceline("report pvc://checkpoints/other", code=2).splitlines()
+        assert progress in ([], ["reading pvc://checkpoints/other"])
+        assert "pvc://checkpoints/other: has no saved report" in error
 
 
 @pytest.mark.sweep
