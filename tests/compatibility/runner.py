@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
+from paceline.launch.local.gpus import own_nccl_host
 from paceline.training.backends.all_reduce.coordinator import Coordinator
 from paceline.training.backends.parameter_server.service import ParameterService
 from paceline.training.model import merged_weights, weight_files
@@ -55,9 +56,9 @@ class Ran:
 class Host:
     """A process for scripts, which is restarted if it exits."""
 
-    def __init__(self, device: str, gpu: str | None) -> None:
+    def __init__(self, device: str, gpu: str | None, rank: int = 0) -> None:
         self._device = device
-        self._gpu = {} if gpu is None else {"CUDA_VISIBLE_DEVICES": gpu, "LOCAL_RANK": "0"}
+        self._gpu = {} if gpu is None else {"CUDA_VISIBLE_DEVICES": gpu, "LOCAL_RANK": "0"} | own_nccl_host(rank)
         self._process: subprocess.Popen[str] | None = None
 
     def give(self, task: dict[str, Any]) -> None:
@@ -105,7 +106,7 @@ class Hosts:
     ) -> None:
         self._server = DeviceServer if server_has_device else Server
         self._alone = Host(device, gpus[0])
-        self._workers = [Host(device, gpu) for gpu in gpus]
+        self._workers = [Host(device, gpu, rank) for rank, gpu in enumerate(gpus)]
 
     def alone(self, row: Row, folder: Path) -> Ran:
         """The script by itself."""

@@ -8,7 +8,7 @@ from paceline.diagnosis.telemetry import http_pages
 from tests.compatibility.checks import REPORTED_BY_COORDINATOR, check_row
 from tests.compatibility.rows import ROWS
 from tests.compatibility.runner import Hosts
-from tests.cuda.jobs import visible_gpus
+from tests.cuda.jobs import are_shared, visible_gpus
 from tests.support.web_shutdown import shutdown_at_once
 
 pytestmark = pytest.mark.sweep
@@ -22,7 +22,7 @@ CELLS = [
 
 @pytest.fixture(scope="module")
 def hosts():
-    made = Hosts("cuda", gpus=visible_gpus(2))
+    made = Hosts("cuda", gpus=visible_gpus(1) * 2 if are_shared() else visible_gpus(2))
     yield made
     made.close()
 

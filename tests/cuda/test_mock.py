@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.cuda import mock
+from tests.cuda.jobs import MOCK_ONLY
 
 CHECKS = Path(__file__).with_name("mock_checks.py")
-MOCK_ONLY = pytest.mark.skipif(mock.DEVICES not in os.environ, reason="machine: has real GPUs, and this needs the mock")
 INVALIDATED = "previous error during capture"
 
 

@@ -7,13 +7,28 @@ import pytest
 
 from paceline.diagnosis.observe.log_reader import DECODER
 from paceline.diagnosis.probe.probe import FLOAT32, UNPINNED
-from tests.cuda.jobs import OBSERVE, assert_same_weights, free_port, python, start, torchrun
-from tests.cuda.test_mock import MOCK_ONLY
+from tests.cuda.jobs import (
+    MOCK_ONLY,
+    OBSERVE,
+    assert_same_weights,
+    free_port,
+    python,
+    rank_command,
+    require_gpus,
+    start,
+    torchrun,
+)
 
 # The observer starts new interpreters, which matters here: a forked process skips the C++ destructors at its exit.
 
 
+def own_launcher(script):
+    require_gpus(2)
+    return python(script)
+
+
 def accelerate_launch(script):
+    require_gpus(2)
     options = ["--multi_gpu", "--num_processes=2", f"--main_process_port={free_port()}"]
     return [sys.executable, "-m", "accelerate.commands.launch", *options, *python(script)[1:]]
 
@@ -21,19 +36,19 @@ def accelerate_launch(script):
 def one_task_per_rank(script):
     """Start the ranks as Slurm, MPI or a Kubernetes Job would."""
     tasks = 'export WORLD_SIZE=2; RANK=1 LOCAL_RANK=1 "$@" & RANK=0 LOCAL_RANK=0 "$@" && wait $!'
-    return ["sh", "-c", tasks, "-", *python(script)]
+    return ["sh", "-c", tasks, "-", *rank_command(script)]
 
 
 ROWS = {
     "torchrun": ("loop dropout", torchrun),
     "tasks": ("loop dropout", one_task_per_rank),
-    "spawn": ("loop dropout", lambda script: python(f"{script} spawn")),
+    "spawn": ("loop dropout", lambda script: own_launcher(f"{script} spawn")),
     "fsdp": ("loop fsdp", torchrun),
     "tp": ("loop tp", torchrun),
     "pipeline": ("pipeline", torchrun),
     "trainer": ("frameworks trainer fp16 clip", torchrun),
     "accelerate": ("frameworks accelerate fp16 clip", accelerate_launch),
-    "lightning": ("frameworks lightning fp16 clip", python),
+    "lightning": ("frameworks lightning fp16 clip", own_launcher),
 }
 
 

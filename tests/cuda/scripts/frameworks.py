@@ -1,6 +1,7 @@
 """Train a tiny GPT-2 with dropout, using Trainer, Accelerate or Lightning."""
 
 import itertools
+import os
 
 import torch
 import torch.distributed as dist
@@ -89,6 +90,7 @@ def with_lightning():
         from paceline.integrations.lightning import PacelineStrategy
     trainer = lightning.Trainer(
         strategy="ddp" if IS_PLAIN else PacelineStrategy(),
+        num_nodes=2 if IS_PLAIN and "NCCL_HOSTID" in os.environ else 1,  # Ranks that share a GPU are separate hosts.
         max_epochs=2,
         gradient_clip_val=MAX_NORM,
         enable_progress_bar=False,

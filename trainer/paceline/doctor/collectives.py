@@ -18,9 +18,9 @@ ACCELERATOR_MIB = 128
 REPEATS = 3
 
 
-def check(device: torch.device, shares_gpu: bool) -> Iterator[Finding]:
-    """Check the collectives of the device's backend, or of gloo on the CPU if the workers share a GPU."""
-    if shares_gpu and device.type != "cpu":
+def check(device: torch.device, is_refused: bool) -> Iterator[Finding]:
+    """Check the collectives of the device's backend, or of gloo on the CPU if that backend would refuse the workers."""
+    if is_refused and device.type != "cpu":
         untested = dist.get_default_backend_for_device(device)
         yield Finding(untested, Result.WARNING, "not tested, because it needs a GPU for each worker")
         device = torch.device("cpu")

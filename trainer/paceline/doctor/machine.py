@@ -14,8 +14,8 @@ import paceline
 from paceline.base._torch.device import name as device_name
 from paceline.doctor.findings import Finding, Result, verdict
 from paceline.training.worker import gpu_driver
-from paceline_core.lifecycle.devices import CUDA_DEVICES
-from paceline_core.lifecycle.launch import PREFIX
+from paceline_core.lifecycle.devices import CUDA_DEVICES, NCCL_HOST
+from paceline_core.lifecycle.launch import PREFIX, ProcessSettings
 from paceline_core.manifest.secret_values import HIDDEN, has_secret_name, looks_secret
 
 SETTINGS = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_")  # The prefixes of variables that affect collectives.
@@ -30,6 +30,11 @@ def own_device() -> torch.device:
     if device is None or device.type == "mps":
         return torch.device("cpu")
     return torch.device(device.type, torch.accelerator.current_device_index())
+
+
+def is_refused_by_nccl(launch: ProcessSettings) -> bool:
+    """Return True if this worker shares its GPU with another that NCCL takes to be on the same host."""
+    return launch.shares_gpu and NCCL_HOST not in os.environ
 
 
 def synchronize(device: torch.device) -> None:

@@ -28,8 +28,8 @@ INDUCTOR_DEVICES = ("cpu", "cuda", "xpu")
 
 
 def run(name: str, launch: ProcessSettings) -> Finding:
-    """Run one of the TRIALS, and return its finding. Workers that share a GPU use the CPU, as NCCL refuses them."""
-    device = torch.device("cpu") if launch.shares_gpu else machine.own_device()
+    """Run one of the TRIALS, and return its finding. Workers that NCCL would refuse use the CPU."""
+    device = torch.device("cpu") if machine.is_refused_by_nccl(launch) else machine.own_device()
     dist.init_process_group(collective_backend(device))
     if name == CAPTURE and _graph_class(device) is None:
         return Finding(name, Result.WARNING, "not tested, because it needs a GPU for each worker")

@@ -34,7 +34,7 @@ def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = 
         trial.train(*paceline.distribute(trial.model, trial.optimizer()))
         yield trial.compare(check)
     if checks_machine and launch.spec.ring and launch.world_size > 1:
-        yield from collectives.check(device, launch.shares_gpu)
+        yield from collectives.check(device, machine.is_refused_by_nccl(launch))
 
 
 def main() -> None:

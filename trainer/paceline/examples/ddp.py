@@ -25,10 +25,12 @@ def main() -> None:
     parser.add_argument("--slow-rank", type=int, help="a rank that needs 0.2 s more for each batch")
     options = parser.parse_args()
 
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
-    if device.type == "cuda":
+    gpus = torch.cuda.device_count()
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % gpus) if gpus else torch.device("cpu")
+    if gpus:
         torch.cuda.set_device(device)
-    dist.init_process_group(dist.get_default_backend_for_device(device))
+    # NCCL needs a GPU for each rank of a node.
+    dist.init_process_group("nccl" if gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", "1")) else "gloo")
     rank = dist.get_rank()
 
     torch.manual_seed(0)

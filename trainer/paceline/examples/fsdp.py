@@ -1,7 +1,6 @@
 """Train a small network with FSDP2. This is a plain torch.distributed script: it does not use Paceline's API."""
 
 import argparse
-import os
 
 import torch
 import torch.distributed as dist
@@ -21,8 +20,7 @@ def main() -> None:
     options = parser.parse_args()
 
     device = torch.accelerator.current_accelerator(check_available=True)
-    # Apple's GPUs have no collectives, and NCCL refuses workers that share a GPU.
-    if device is None or device.type == "mps" or "PACELINE_SHARES_GPU" in os.environ:
+    if device is None or device.type == "mps":  # Apple's GPUs have no collectives.
         device = torch.device("cpu")
     dist.init_process_group(dist.get_default_backend_for_device(device))
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))

@@ -62,7 +62,7 @@ def main() -> None:
     """Train the model. All workers evaluate it, because each forward pass needs every shard."""
     options = arguments()
     torch.manual_seed(0)
-    device = torch.device("cpu") if "PACELINE_SHARES_GPU" in os.environ else best_device()  # NCCL needs a GPU each.
+    device = best_device()
     dist.init_process_group(dist.get_default_backend_for_device(device))
     model, tokenizer = sharded_model(options.model, device)
     data = windows(tokenizer, options)

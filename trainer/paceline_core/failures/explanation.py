@@ -82,7 +82,7 @@ class _Job:
         crash = Crash(end, first.memory, first.step, is_widespread(len(_nodes(same)), len(_nodes(self._processes))))
         # Without an exit code, only `vanished` has seen it fail.
         cause = FailureCause(statements.first(crashes.CAUSES, crash) or FailureCause.SIGNAL)
-        if not first.report and (meaning := symptoms.meaning(end)):
+        if (not first.report or end.symptom == symptoms.SAME_GPU.name) and (meaning := symptoms.meaning(end)):
             text += f": {meaning}"
         if details := crashes.details(crash):
             text += f"{':' if cause is FailureCause.OUT_OF_MEMORY else ';'} {details}"

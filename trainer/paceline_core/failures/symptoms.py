@@ -114,6 +114,12 @@ DIFFERENT_SIZES = Symptom(
     (r"EnforceNotMet|enforce fail", r"op\.preamble\.length <= op\.nbytes|distributed collective mismatch"),
     "gloo received data of another size than it expected, so the workers' collectives or their tensors differ",
 )
+# NCCL calls this "invalid usage", and gives the cause only in the last line, which a quote of the error may lack.
+SAME_GPU = Symptom(
+    "same_gpu",
+    ("Duplicate GPU detected|Multiple Ranks are using the same GPU",),  # The wordings of NCCL 2.28 and 2.32.
+    "two ranks use the same GPU; start at most one for each GPU, and select it by LOCAL_RANK",
+)
 # These errors do not show that the worker which has them is at fault.
 OF_ANY_WORKER = (BROKEN_LINK.name, SHORT_TIMEOUT.name, DIFFERENT_SIZES.name)
 UNAVAILABLE_DEVICE = Symptom(
@@ -201,11 +207,7 @@ SYMPTOMS = (
         ("EADDRINUSE|address already in use",),
         "its port is in use, perhaps by another job; choose another, as with --master-port",
     ),
-    Symptom(
-        "same_gpu",
-        ("Duplicate GPU detected",),
-        "two ranks use the same GPU; start at most one for each GPU, and select it by LOCAL_RANK",
-    ),
+    SAME_GPU,
     Symptom("no_such_gpu", ("invalid device ordinal",), "it has selected a GPU that it cannot see"),
     *DEVICE_ERRORS,
     Symptom(

@@ -11,6 +11,7 @@ from paceline_core.spec import Workers
 
 CUDA_DEVICES = "CUDA_VISIBLE_DEVICES"  # AMD's runtime reads it too.
 INTEL_DEVICES = "ZE_AFFINITY_MASK"
+NCCL_HOST = "NCCL_HOSTID"  # It replaces the host's name in NCCL.
 POD_DEVICES = "PACELINE_POD_DEVICES"  # The GPU of each process of this pod, in order.
 
 

@@ -2,6 +2,10 @@
 #include "communicator.h"
 
 namespace {
+const char* const SAME_GPU = NCCL_VERSION_CODE < NCCL_VERSION(2, 30, 0) ? "Duplicate GPU detected"
+                                                                        : "Multiple Ranks are using the same GPU";
+std::atomic<const char*> last_warning = "";
+
 struct UniqueId {
   sockaddr_in root;
   long token;  // It keeps a late rank out of a newer communicator that got the same port.
@@ -37,7 +41,8 @@ void introduce(const tcp::Listener& listener, long token) {
 }
 
 Member own_member(const tcp::Listener& listener, int device) {
-  return {listener.address, std::hash<std::string>()(host_name()), physical(device)};
+  const char* host = getenv("NCCL_HOSTID");
+  return {listener.address, std::hash<std::string>()(host ? host : host_name()), physical(device)};
 }
 
 ncclResult_t join(ncclComm_t comm, UniqueId id) try {
@@ -53,7 +58,9 @@ ncclResult_t join(ncclComm_t comm, UniqueId id) try {
   comm->connect(listener);
   std::set<std::pair<size_t, int>> gpus;
   for (auto& member : comm->members) gpus.emplace(member.host, member.gpu);
-  return gpus.size() == comm->members.size() ? ncclSuccess : ncclInvalidUsage;
+  if (gpus.size() == comm->members.size()) return ncclSuccess;
+  last_warning = SAME_GPU;
+  return ncclInvalidUsage;
 } catch (ncclResult_t error) {
   return error;
 }
@@ -69,7 +76,7 @@ ncclResult_t ncclGetVersion(int* version) {
   return ncclSuccess;
 }
 
-const char* ncclGetLastError(ncclComm_t) { return ""; }
+const char* ncclGetLastError(ncclComm_t) { return last_warning; }
 const char* ncclGetErrorString(ncclResult_t result) {
   return std::array{"no error", "unhandled cuda error", "unhandled system error", "internal error", "invalid argument",
                     "invalid usage (run with NCCL_DEBUG=WARN for details)",

@@ -12,7 +12,7 @@ import torch
 from paceline.base._torch import device as devices
 from paceline.diagnosis.probe.device_timeline import DeviceTimeline
 from paceline.diagnosis.probe.phase_clock import PhaseClock
-from paceline.launch.local.run_processes import gpus, gpus_of
+from paceline.launch.local.gpus import gpus, gpus_of
 from paceline.training.backends.all_reduce.backend import _check_reducible
 from paceline.training.checkpoint import random_states
 from paceline.training.recovery import script_state

@@ -168,9 +168,19 @@ def memory_peak_and_room(device: torch.device) -> tuple[int, int]:
 
 def allocator_retries(device: torch.device) -> int:
     """Return how often an allocation succeeded only after the allocator had freed its cache."""
+    counts = _allocator_counts(device)
+    return counts.get("num_alloc_retries", 0) - counts.get("num_ooms", 0)
+
+
+@fail_safe("work on the device")
+def allocation_count(device: torch.device) -> int:
+    """Return how many tensors have been allocated on an accelerator so far. Almost every operator allocates one."""
+    return _allocator_counts(device).get("allocation.all.allocated", 0)
+
+
+def _allocator_counts(device: torch.device) -> Mapping[str, int]:
     statistics = getattr(module(device), "memory_stats", None) if has_streams(device) else None
-    counts = statistics(device) if statistics else {}
-    return int(counts.get("num_alloc_retries", 0)) - int(counts.get("num_ooms", 0))
+    return statistics(device) if statistics else {}
 
 
 @fail_safe("unused devices")

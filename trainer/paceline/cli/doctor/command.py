@@ -10,7 +10,7 @@ from paceline.base.terminal import standard_streams
 from paceline.cli.doctor import bug_report, local_runs
 from paceline.doctor.findings import Finding, Result, table, verdict
 from paceline.launch import startup
-from paceline.launch.local.run_processes import gpus
+from paceline.launch.local.gpus import gpus
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle import command_variables, devices
 from paceline_core.lifecycle.launch import ProcessSettings, Role

@@ -3,6 +3,8 @@
 `paceline_start_lines.py` loads this file before a script starts, so it must import nothing from Paceline.
 """
 
+from __future__ import annotations
+
 import dis
 import gc
 import os
@@ -45,6 +47,7 @@ LAUNCHERS = (
 RENDEZVOUS = ("_rendezvous", "get_rendezvous_handler")  # The second connects to the store of the c10d backend.
 PACKAGE = f"{PurePath(__file__).parents[2]}/"
 STANDARD_LIBRARY = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
+NO_FILE = "<string>"
 AWAITS_BATCH = "_try_get_data"
 # The names under which users know these functions of torch.
 CALLS = {
@@ -101,12 +104,22 @@ def line_at(code: CodeType, offset: int) -> int:
     return next(lines, None) or code.co_firstlineno
 
 
+def innermost_of_user(frames: Sequence[Frame]) -> int | None:
+    """Return the index of the innermost frame of the user's code, or None if there is none.
+
+    Code without a file counts only if the user has no file in the stack, as under `python -c`. Otherwise a library
+    has generated it, like the `__init__` of a dataclass.
+    """
+    own = [index for index, (file, _, _) in enumerate(frames) if is_users(file)]
+    return min(own, key=lambda index: frames[index][0] == NO_FILE, default=None)
+
+
 def line_and_call(frames: Sequence[Frame]) -> tuple[str, str]:
     """Return the innermost `file:line` of the user's code, and the name of the call that the thread waits in.
 
     Without a frame of the user's, the innermost frame is used. Either result is "" if it is unknown.
     """
-    own = next((index for index, (file, _, _) in enumerate(frames) if is_users(file)), None)
+    own = innermost_of_user(frames)
     below = frames[:own]
     calls = [CALLS[function] for _, _, function in frames if function == AWAITS_BATCH]
     calls += [function for file, _, function in reversed(below) if file.endswith(COLLECTIVES[:2])]
@@ -123,15 +136,18 @@ def calling_line() -> str:
 def calling_line_and_collective() -> tuple[str, str]:
     """Return that line, and the name of the outermost function of torch.distributed below it. Either may be ""."""
     collective = ""
+    without_file = None
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         code = frame.f_code
-        if is_users(code.co_filename):
+        if code.co_filename == NO_FILE:  # As in `innermost_of_user`, it counts only if no file does.
+            without_file = without_file or (_line_name(NO_FILE, frame.f_lineno), collective)
+        elif is_users(code.co_filename):
             return _line_name(code.co_filename, frame.f_lineno), collective
         if code.co_filename.endswith(COLLECTIVES[0]):
             collective = code.co_name
         frame = frame.f_back
-    return "", collective
+    return without_file or ("", collective)
 
 
 @lru_cache(maxsize=1024)

@@ -58,6 +58,10 @@ class DeviceTimeline:
                 return bool(self._stream.query())
         return None
 
+    def allocation_count(self) -> int | None:
+        """Return how many tensors have been allocated on the device, or None if that cannot be read."""
+        return devices.allocation_count(self._device)
+
     def stamp(self, before: float = 0.0) -> Stamp:
         """Record an event in the device's stream, and return a stamp for the moment `before` seconds before it."""
         if not devices.is_capturing(self._device):

@@ -193,6 +193,10 @@ class PhaseClock:
         """Return whether the training's stream has no queued work, or None if that is unknown. Any thread may ask."""
         return None if self._timeline is None else self._timeline.is_idle()
 
+    def device_allocations(self) -> int | None:
+        """Return a count that grows while operators start on the device, or None without one. Any thread may ask."""
+        return None if self._timeline is None else self._timeline.allocation_count()
+
     def gradient_mode_changed(self, is_enabled: bool) -> None:
         """Record whether the training thread has gradients enabled. Ignore the times when torch turns them off."""
         if threading.get_ident() != self._thread[1]:

@@ -36,6 +36,7 @@ class IdleWatch:
         self._progress: object = None
         self._frames: list[thread_stacks.Frame] = []
         self._evaluated = 0.0
+        self._allocations: int | None = None
         self._progressed = 0.0
         self._activity = Activity(report_seconds)
         self._activity_from = min(report_seconds / 2, WINDOW_SECONDS)  # Ordinary steps do not pay for it.
@@ -73,6 +74,10 @@ class IdleWatch:
             on_device = self._clock.is_on_device
             waits = waiting is True or self._clock.is_waiting() or (on_device and not self._clock.is_device_idle())
             if self._activity.has_worked(now, working_threads.of_this_process(threads, thread, waits, on_device)):
+                self._moved = now
+            # A thread spins alike whether the device computes or hangs, but only in the first case do operators start.
+            if (allocations := self._clock.device_allocations()) != self._allocations:
+                self._allocations = allocations
                 self._moved = now
         if idle < min(self._report_seconds, stalls.limit(0.0, timeout or math.inf) / 2):
             return idle, None

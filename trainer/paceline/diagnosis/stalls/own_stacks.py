@@ -51,9 +51,9 @@ def _shortened(frames: Sequence[Frame]) -> list[Frame]:
     """Return a stack's innermost frames, without importlib's. The user's innermost frame is always kept."""
     frames = [frame for frame in frames if not frame[0].startswith(IMPORTLIB)]
     kept = frames[: stacks.MAX_FRAMES]
-    own = next((frame for frame in frames if thread_stacks.is_users(frame[0])), None)
-    if own is not None and own not in kept:
-        kept[-1] = own
+    own = thread_stacks.innermost_of_user(frames)
+    if own is not None and own >= len(kept):
+        kept[-1] = frames[own]
     return kept
 
 

@@ -55,6 +55,8 @@ def _run(request: Request, display: Display, umask: int) -> int:
     ignored = cluster_only(request)
     if ignored:
         display.note(f"ignored in a local run: {', '.join(ignored)}")
+    if processes.shares_gpus:
+        display.note(f"the workers share {counted(len(processes.gpus), 'GPU')}, so each one slows the others down")
     if request.resume is not None and request.training.spec.checkpoint is None:
         display.note(
             "this run saves no further checkpoints; to save them, pass --checkpoint-every or set spec.checkpoint"

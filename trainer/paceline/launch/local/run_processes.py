@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -24,6 +24,7 @@ from paceline.launch import startup
 from paceline.launch.command import PRIVATE_FOLDER, wrapped
 from paceline.launch.local import ports
 from paceline.launch.local.certificates import RunCertificates
+from paceline.launch.local.gpus import gpus, gpus_of, own_nccl_host
 from paceline.launch.local.preflight import ARRIVALS, Request
 from paceline.launch.local.replica import Replica, ShowLine, Start
 from paceline.launch.processes import held_stop, orphan_killer, tree
@@ -35,8 +36,6 @@ from paceline_core.lifecycle.launch import SUPERVISOR, ProcessSettings, Role, re
 from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
-SHARED_DEVICE_FILES = ("dxg", "kfd")  # WSL2 and AMD's driver have one file in /dev for all GPUs.
-COUNT_SECONDS = 60  # For importing torch and counting its GPUs.
 # Socket purposes, named after their command-line options.
 LISTEN = "port"
 METRICS = "metrics-port"
@@ -65,7 +64,8 @@ class RunProcesses:
         self._metrics: dict[str, socket.socket] = {}
         self._orphan_killer: subprocess.Popen[str] | None = None
         self._incarnations: Counter[str] = Counter()  # Restarts per replica.
-        self._gpus = gpus(os.environ | request.variables)
+        self.gpus = gpus(os.environ | request.variables)
+        self.shares_gpus = 0 < len(self.gpus) < self.spec.world_size
         self._bind(before or {})
         self._rendezvous = f"{ports.HOST}:{ports.unused_port()}" if self.spec.runs_command else ""
         self.ports = {(kind, name): socket_.getsockname()[1] for kind, name, socket_ in self._sockets()}
@@ -92,7 +92,7 @@ class RunProcesses:
         if not self.spec.ring:
             return None
         output = f"{end.message}\n{end.traceback}"
-        hides_gpus = len(self._gpus) > 1 and self.spec.world_size > 1
+        hides_gpus = len(self.gpus) > 1 and self.spec.world_size > 1
         return launcher_hints.before_joining(output, hides_gpus, self.ports[LISTEN, f"{Role.COORDINATOR}-0"])
 
     def metrics(self) -> dict[str, str]:
@@ -245,6 +245,8 @@ class RunProcesses:
             command = request.command_of(command_variables.of_worker(self.spec, launch))
             variables = request.variables_of(launch) | self._own_gpus(ordinal)
             environment = startup.environment(self._environment() | variables | launch)
+        if worker and self.shares_gpus:
+            environment = own_nccl_host(ordinal) | environment
         return Start(
             name,
             command,
@@ -262,13 +264,13 @@ class RunProcesses:
 
         With several processes per pod, they also list the GPUs of all ranks that would share its pod in a cluster.
         """
-        if not self._gpus:
+        if not self.gpus:
             return {}
         size = self.spec.world_size
-        own = {devices.CUDA_DEVICES: ",".join(gpus_of(rank, size, self._gpus)), "LOCAL_RANK": "0"}
+        own = {devices.CUDA_DEVICES: ",".join(gpus_of(rank, size, self.gpus)), "LOCAL_RANK": "0"}
         if (processes := self.spec.workers.processes) > 1:
             first = rank - rank % processes
-            pod = (gpus_of(other, size, self._gpus)[0] for other in range(first, first + processes))
+            pod = (gpus_of(other, size, self.gpus)[0] for other in range(first, first + processes))
             own[devices.POD_DEVICES] = ",".join(pod)
         return own
 
@@ -279,7 +281,7 @@ class RunProcesses:
         del inherited["OMP_NUM_THREADS"]
         if pods > 1 or "OMP_NUM_THREADS" in os.environ:  # torchrun also chooses 1 for processes that share a machine.
             inherited["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
-        own = gpus_of(pod, pods, self._gpus)
+        own = gpus_of(pod, pods, self.gpus)
         if self.spec.workers.processes_per_replica == "Auto":
             launch = launch | {"PET_NPROC_PER_NODE": str(max(1, len(own)))}
         visible = {devices.CUDA_DEVICES: ",".join(own)} if own else {}
@@ -322,7 +324,7 @@ class RunProcesses:
             slowdown=request.slow.get(ordinal) if role is Role.WORKER else None,
             started=None if self._incarnations[name] else self._began,
             grace=self._grace,
-            shares_gpu=0 < len(self._gpus) < self.spec.world_size,
+            shares_gpu=self.shares_gpus,
             needs_dry_runs=request.needs_dry_runs,
             rendezvous=self._rendezvous,
             extra=request.extra,
@@ -336,38 +338,6 @@ class RunProcesses:
                 self._orphan_killer.stdin.flush()
             except BrokenPipeError:
                 self._orphan_killer = None  # The orphan killer was killed; the run continues without it.
-
-
-def gpus(environment: Mapping[str, str], devices: Path = Path("/dev")) -> list[str]:
-    """Return the CUDA device IDs of the GPUs that this run may use."""
-    allowed = environment.get("CUDA_VISIBLE_DEVICES")
-    if allowed is not None:
-        return [name.strip() for name in allowed.split(",") if name.strip()]
-    count = len(list(devices.glob("nvidia[0-9]*")))
-    if not count and any((devices / name).exists() for name in SHARED_DEVICE_FILES):
-        count = _count_with_torch(environment)
-    return [str(number) for number in range(count)]
-
-
-def _count_with_torch(environment: Mapping[str, str]) -> int:
-    """Return the number of GPUs that PyTorch sees. Another process asks, so that this one never loads a driver."""
-    command = [sys.executable, "-P", "-c", "import torch; print(torch.accelerator.device_count())"]
-    try:
-        return int(subprocess.check_output(command, env=environment, stderr=subprocess.DEVNULL, timeout=COUNT_SECONDS))
-    except (subprocess.SubprocessError, ValueError):
-        return 0
-
-
-def gpus_of(worker: int, workers: int, available: Sequence[str]) -> Sequence[str]:
-    """Return the GPUs visible to one worker, as if it had its own pod. Workers share GPUs if there are too few."""
-    per_worker = len(available) // workers
-    return (
-        available[worker * per_worker : (worker + 1) * per_worker]
-        if per_worker
-        else available[worker % len(available) :][:1]
-        if available
-        else ()
-    )
 
 
 def _private_folder(is_over: Callable[[], bool]) -> Path:

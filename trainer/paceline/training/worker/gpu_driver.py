@@ -45,18 +45,6 @@ def inspect() -> Driver:
     return Driver(torch.version.cuda, version, cuda, gpus, has_device_files, is_mounted)
 
 
-def explain_shared_gpu(error: BaseException) -> UsageError | None:
-    """Return the error to report if NCCL has refused a worker that shares its GPU, and otherwise None."""
-    if "nccl" not in str(error).lower() or "invalid usage" not in str(error):
-        return None
-    explained = UsageError(
-        "NCCL needs a GPU for each worker, but these workers share one; start fewer workers, use the backend gloo, or "
-        f"set {CUDA_DEVICES} to an empty value to train on the CPU"
-    )
-    explained.__cause__ = error
-    return explained
-
-
 def explain_symmetric_memory(error: BaseException) -> UsageError | None:
     """Return the error to report if symmetric memory has refused workers with one device index, and otherwise None."""
     if "detected allocations from overlapping devices" not in str(error):

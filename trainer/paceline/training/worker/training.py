@@ -77,7 +77,7 @@ from paceline.training.worker import final_weights, framework_recipes, script_en
 from paceline.training.worker.captured_steps import CapturedSteps
 from paceline.training.worker.garbage_collection import ScheduledCollection
 from paceline.training.worker.gpu_check import GpuCheck
-from paceline.training.worker.gpu_driver import explain_hidden_gpu, explain_shared_gpu, explain_symmetric_memory
+from paceline.training.worker.gpu_driver import explain_hidden_gpu, explain_symmetric_memory
 from paceline.training.worker.preemption import Preemption
 from paceline.training.worker.step_profiler import StepProfiler
 from paceline.training.worker.step_recorder import StepRecorder
@@ -631,8 +631,6 @@ class Training:
 
     def _explain(self, error: BaseException) -> BaseException:
         """Return a more helpful error in place of the one that ended the script, or the same error if none applies."""
-        if self.launch.shares_gpu and (refusal := explain_shared_gpu(error)):
-            return refusal
         if refusal := explain_symmetric_memory(error) or explain_hidden_gpu(error, os.environ):
             return refusal
         error = self.backend.explain(error) if self.backend else error

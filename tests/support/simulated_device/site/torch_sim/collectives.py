@@ -177,9 +177,9 @@ class Group(dist.ProcessGroup):
 
 
 def _refuse_shared_devices(store, rank, size):
-    """Raise NCCL's error if two ranks have one device. Without CUDA_VISIBLE_DEVICES, each process has its own."""
+    """Raise NCCL's error if two ranks of a host have one device. Without CUDA_VISIBLE_DEVICES, each process has its own."""
     own = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0]
     if own:
-        store.set(f"device-{rank}", own)
+        store.set(f"device-{rank}", f"{os.environ.get('NCCL_HOSTID')}/{own}")
         if len({store.get(f"device-{other}") for other in range(size)}) < size:
             raise RuntimeError("NCCL error: invalid usage. Duplicate GPU detected: two ranks are on one device")
