@@ -82,7 +82,7 @@ class Run:
 
     def __init__(self, processes: dict[str, "subprocess.Popen[bytes]"], folder: Path) -> None:
         self._processes = processes
-        self._folder = folder
+        self.folder = folder
         self.workers: list[socket.socket] = []
         self._steps = 0
         self._cpu_seconds = dict.fromkeys(processes, 0.0)
@@ -98,6 +98,13 @@ class Run:
             for name, now in self._cpu_times().items():
                 self._cpu_seconds[name] += now - before[name]
         return seconds / max(steps, 1)
+
+    def finish(self) -> None:
+        """End the turns, and wait until all processes have exited. Raises RuntimeError if one has failed."""
+        for worker in self.workers:
+            worker.close()
+        if any(process.wait(120) for process in self._processes.values()):
+            self._fail()
 
     def usage(self, role: str) -> Usage | None:
         """Return the largest usage among the processes of a role, `worker` or `server`, or None if there are none."""
@@ -130,7 +137,7 @@ class Run:
 
     def log(self, name: str) -> str:
         """Return a process's output so far."""
-        return (self._folder / name).read_text()
+        return (self.folder / name).read_text()
 
     def readable(self, connection: socket.socket) -> socket.socket:
         """Wait for data or a connection. Raises RuntimeError if a process ends."""
