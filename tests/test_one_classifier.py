@@ -49,6 +49,8 @@ TABLE = {
     "cuBLAS's memory": (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), "out_of_memory", "its memory use", False),
     "CUDA's memory": (RuntimeError("CUDA error: out of memory"), "out_of_memory", "its memory use", False),
     "broken GPU": (RuntimeError("CUDA error: uncorrectable ECC error encountered"), "exception", "error", True),
+    "shared GPU": (RuntimeError("NCCL error in: NCCLUtils.cpp:93, invalid usage (run with NCCL_DEBUG=WARN for details), NCCL version 2.28.9\nncclInvalidUsage: This usually reflects invalid usage of NCCL library.\nLast error:\nDuplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"), "exception", "two ranks use the same GPU", False),
+    "shared GPU in NCCL 2.32": (RuntimeError("Failed to initialize NCCL communicator: invalid usage (run with NCCL_DEBUG=WARN for details) \nNCCL Last Error: Multiple Ranks are using the same GPU/Partition. Set NCCL_MULTI_RANK_GPU_ENABLE=1 to enable this configuration."), "exception", "two ranks use the same GPU", False),
     "sys.exit": (SystemExit(3), "exit", "code 3", False),
 }  # fmt: skip
 
@@ -120,6 +122,18 @@ def test_every_caller_gives_the_same_cause_and_line(name: str, tmp_path: Path, m
             False,
             "expandable" in words,
         ), caller
+
+
+GENERATED = """import dataclasses, json
+Settings = dataclasses.make_dataclass("Settings", [], namespace={"__post_init__": staticmethod(json.loads)})
+Settings()
+"""
+
+
+def test_generated_code_of_a_library_is_not_the_users_line() -> None:
+    with pytest.raises(TypeError) as caught:
+        exec(compile(GENERATED, "/code/train.py", "exec"), {})
+    assert failure.end_of(caught.value).line == "train.py:3"
 
 
 @pytest.mark.parametrize(("count", "differs"), [(-1, False), (0, False), (4, True), (10, True)])

@@ -39,6 +39,19 @@ def test_command_gets_its_share_of_the_gpus(environment_of):
     assert (own["CUDA_VISIBLE_DEVICES"], own["PET_NPROC_PER_NODE"], own["WORLD_SIZE"]) == ("6,7", "2", "2")
 
 
+@pytest.mark.parametrize("document", [command_manifest(["torchrun"], 5), manifest(["python"], "AllReduce", 5)])
+def test_workers_that_share_a_gpu_are_separate_hosts_for_nccl(environment_of, monkeypatch, document):
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "eth7")
+    first, last = environment_of(document, 0), environment_of(document, 4)
+    assert first["CUDA_VISIBLE_DEVICES"] == last["CUDA_VISIBLE_DEVICES"] == "4"
+    assert first["NCCL_HOSTID"] != last["NCCL_HOSTID"]
+    assert first["NCCL_SOCKET_IFNAME"] == "eth7"
+
+
+def test_workers_with_their_own_gpus_keep_nccls_fast_transports(environment_of):
+    assert not {"NCCL_HOSTID", "NCCL_NET"} & environment_of(command_manifest(["torchrun"], 4), 0).keys()
+
+
 @pytest.mark.parametrize(("own", "expected"), [("5", "5"), ("", "2"), (None, "2")])
 def test_threads_are_the_users_or_a_share_of_the_cpu_quota(environment_of, monkeypatch, own, expected):
     monkeypatch.setattr("paceline.base.cgroups.cpu_limit", lambda _: 6.5)  # For two workers and the coordinator.

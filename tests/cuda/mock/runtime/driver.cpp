@@ -85,6 +85,10 @@ int nvmlDeviceGetHandleByUUID(const char* uuid, long* handle) {
   return 6;  // NVML_ERROR_NOT_FOUND.
 }
 
+// torch lists the other processes on a GPU in its out-of-memory error. The mock knows of none.
+int nvmlDeviceGetHandleByPciBusId_v2(const char*, long* handle) { return reply(handle, physical(current_device) + 1); }
+int nvmlDeviceGetComputeRunningProcesses(long, unsigned* number) { return reply(number, 0); }
+
 int nvmlDeviceGetUtilizationRates(long, unsigned* percent) {
   percent[0] = 50;  // Compute.
   percent[1] = 50;  // Memory.

@@ -209,9 +209,10 @@ def test_trainer_has_one_local_main_process_and_shuts_its_group_down(run):
 
 def test_nccl_refusal_of_a_shared_gpu_is_explained(run, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setenv("NCCL_HOSTID", "one")
     outcome = run("import torch; torch.distributed.init_process_group('simccl')", strategy="AllReduce")
     assert outcome.code == 1
-    assert "UsageError: NCCL needs a GPU for each worker, but these workers share one" in outcome.output
+    assert "two ranks use the same GPU" in outcome.result["explanation"]["message"]
 
 
 FSDP_EXAMPLE = """
@@ -225,10 +226,10 @@ print("uses the device:", torch.sim.max_memory_allocated() > 0)
 
 @pytest.mark.parametrize("visible", ["0", "0,1"])
 @pytest.mark.sweep
-def test_fsdp_example_uses_gpus_unless_they_are_shared(run, monkeypatch, visible):
+def test_fsdp_example_uses_gpus_even_if_they_are_shared(run, monkeypatch, visible):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     outcome = run(FSDP_EXAMPLE, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
-    assert f"uses the device: {visible != '0'}" in outcome.output
+    assert "uses the device: True" in outcome.output
     first, last = map(float, re.findall(r"step \d+: loss ([\d.]+)", outcome.output))
     assert last < first / 2
