@@ -8,7 +8,7 @@ import os
 import pytest
 
 from tests.cuda import mock
-from tests.cuda.jobs import assert_same_weights, train
+from tests.cuda.jobs import assert_same_weights, require_gpus, train
 
 pytestmark = pytest.mark.skipif(mock.DEVICES not in os.environ, reason="machine: only the mock logs NCCL's calls")
 TOPOLOGIES = {
@@ -29,6 +29,7 @@ def nccl_calls(log):
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.sweep_except("ring-all", "pod-all")
 def test_ranks_start_collectives_in_one_order(tmp_path, monkeypatch, control, topology, case):
+    require_gpus(2 if topology == "pod" else 1)  # Workers that share a GPU average on the host.
     script = f"optimizers {WORDS[case]}"
     expected = control(script)
     log = tmp_path / "log"
