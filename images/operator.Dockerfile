@@ -15,7 +15,7 @@ RUN python3 -m venv /tmp/venv \
  && rm -r /opt/paceline/kubernetes/client/api # 17 MB of synchronous client; the operator uses the async one
 
 FROM ${BASE_IMAGE}
-ARG VERSION=0.6.0
+ARG VERSION=0.7.0
 LABEL org.opencontainers.image.title="paceline-operator" \
       org.opencontainers.image.description="Runs DistributedTrainings on Kubernetes" \
       org.opencontainers.image.version="${VERSION}" \

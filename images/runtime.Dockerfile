@@ -16,7 +16,7 @@ RUN python3 -m venv /tmp/venv \
  && chmod -R a+rX /tmp/opt
 
 FROM ${BASE_IMAGE}
-ARG VERSION=0.6.0
+ARG VERSION=0.7.0
 LABEL org.opencontainers.image.title="paceline-runtime" \
       org.opencontainers.image.description="Paceline and its dependencies, for pods with any PyTorch image" \
       org.opencontainers.image.version="${VERSION}" \

@@ -2,7 +2,7 @@
 ARG BASE_IMAGE=docker.io/library/python:3.15-slim
 FROM ${BASE_IMAGE}
 
-ARG VERSION=0.6.0
+ARG VERSION=0.7.0
 LABEL org.opencontainers.image.title="paceline-trainer" \
       org.opencontainers.image.description="PyTorch with Paceline: workers and parameter servers" \
       org.opencontainers.image.version="${VERSION}" \

@@ -39,7 +39,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: trainer
-          image: localhost/paceline/trainer:0.6.0
+          image: localhost/paceline/trainer:0.7.0
           command:
             - paceline
             - observe

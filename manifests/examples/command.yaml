@@ -18,7 +18,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0
+            image: localhost/paceline/trainer:0.7.0
             command:
               - sh
               - -ec

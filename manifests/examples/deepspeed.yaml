@@ -15,7 +15,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # Add deepspeed to it.
+            image: localhost/paceline/trainer:0.7.0 # Add deepspeed to it.
             command:
               - deepspeed
               - --hostfile=$(PACELINE_HOSTFILE)

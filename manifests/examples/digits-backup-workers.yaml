@@ -16,5 +16,5 @@ spec:
       spec:
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0
+            image: localhost/paceline/trainer:0.7.0
             command: [python, -m, paceline.examples.digits]

@@ -18,7 +18,7 @@ spec:
         tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0
+            image: localhost/paceline/trainer:0.7.0
             command: [python, -m, paceline.cli, doctor]
             resources:
               limits: {nvidia.com/gpu: 1, cpu: 2, memory: 8Gi}

@@ -14,5 +14,5 @@ spec:
       spec:
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # add transformers to it
+            image: localhost/paceline/trainer:0.7.0 # add transformers to it
             command: [python, -m, paceline.examples.fine_tuning]

@@ -18,7 +18,7 @@ spec:
         tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0
+            image: localhost/paceline/trainer:0.7.0
             # Worker 0 logs the SHA-256 of the weights that it saves, so that you can compare runs.
             command: [python, -m, paceline.examples.language, --save, weights.safetensors]
             resources:

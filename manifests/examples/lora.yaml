@@ -29,5 +29,5 @@ spec:
       spec:
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # add transformers, accelerate and peft to it
+            image: localhost/paceline/trainer:0.7.0 # add transformers, accelerate and peft to it
             command: [python, -m, paceline.examples.lora]

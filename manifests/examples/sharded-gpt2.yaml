@@ -30,7 +30,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # add transformers to it
+            image: localhost/paceline/trainer:0.7.0 # add transformers to it
             command: [python, -m, paceline.examples.sharded_gpt2]
             volumeMounts: [{name: checkpoints, mountPath: /tmp/checkpoints}]
         volumes:

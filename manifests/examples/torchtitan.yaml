@@ -15,13 +15,13 @@ spec:
         securityContext: {fsGroup: 1000}
         initContainers: # It writes a tiny model and data. Leave it out if you have your own.
           - name: input
-            image: localhost/paceline/trainer:0.6.0 # Add transformers to it.
+            image: localhost/paceline/trainer:0.7.0 # Add transformers to it.
             command: [python, -m, paceline.examples.stacks.tiny, input]
             volumeMounts:
               - {name: input, mountPath: /workspace/input}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # Add torchtitan to it.
+            image: localhost/paceline/trainer:0.7.0 # Add torchtitan to it.
             command:
               - torchrun
               - -m

@@ -15,7 +15,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # Add transformers, accelerate and deepspeed to it.
+            image: localhost/paceline/trainer:0.7.0 # Add transformers, accelerate and deepspeed to it.
             command: [torchrun, -m, paceline.examples.stacks.trainer_zero, checkpoints/trainer-deepspeed]
             volumeMounts:
               - {name: checkpoints, mountPath: /workspace/checkpoints}

@@ -16,7 +16,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # Add trl to it.
+            image: localhost/paceline/trainer:0.7.0 # Add trl to it.
             command:
               - accelerate
               - launch

@@ -15,7 +15,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0 # Add trl and peft to it.
+            image: localhost/paceline/trainer:0.7.0 # Add trl and peft to it.
             command: [torchrun, -m, paceline.examples.stacks.trl_sft, checkpoints/trl-sft]
             volumeMounts:
               - {name: checkpoints, mountPath: /workspace/checkpoints}

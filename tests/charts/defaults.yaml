@@ -5,8 +5,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-unchanged
 spec:
   failurePolicy: Fail
@@ -46,8 +46,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-unchanged
 spec:
   policyName: paceline-unchanged
@@ -61,8 +61,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline
   namespace: paceline-system
 spec:
@@ -81,8 +81,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline
   namespace: paceline-system
 spec:
@@ -100,8 +100,8 @@ spec:
         app.kubernetes.io/instance: paceline
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: paceline-operator
-        app.kubernetes.io/version: 0.6.0
-        helm.sh/chart: paceline-0.6.0
+        app.kubernetes.io/version: 0.7.0
+        helm.sh/chart: paceline-0.7.0
     spec:
       containers:
       - env:
@@ -126,14 +126,14 @@ spec:
         - name: PACELINE_OPERATOR_METRICS_FROM
           value: '[]'
         - name: PACELINE_OPERATOR_RUNTIME_IMAGE
-          value: localhost/paceline/runtime:0.6.0
+          value: localhost/paceline/runtime:0.7.0
         - name: PACELINE_OPERATOR_RUNTIME_PULL_POLICY
           value: IfNotPresent
         - name: PACELINE_OPERATOR_RUNTIME_PULL_SECRETS
           value: ''
         - name: PACELINE_OPERATOR_NODE_HEALTH
           value: '{"badIfFalse":["AcceleratedHardwareReady","KernelReady","NetworkingReady","StorageReady"],"badIfTrue":["GpuXidError","GpuMemWatch","GpuNvlinkWatch","GpuPcieWatch","GpuInforomWatch","GpuDriverWatch","SysLogsXIDError","SysLogsSXIDError","SysLogsGPUFallenOff","KernelDeadlock","ReadonlyFilesystem","XfsShutdown"],"taints":["nvidia.com/gpu-error","nvidia.com/gpu-xid-error","nvidia.com/gpu-nvlink-error","nvidia.com/syslog-xid-error"]}'
-        image: localhost/paceline/operator:0.6.0
+        image: localhost/paceline/operator:0.7.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           httpGet:
@@ -184,8 +184,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline
   namespace: paceline-system
 ---
@@ -196,8 +196,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline
 rules:
 - apiGroups:
@@ -327,8 +327,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -346,8 +346,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-lease
   namespace: paceline-system
 rules:
@@ -374,8 +374,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-lease
   namespace: paceline-system
 roleRef:
@@ -394,8 +394,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-reserved-names
 spec:
   failurePolicy: Ignore
@@ -444,8 +444,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-reserved-names
 spec:
   policyName: paceline-reserved-names
@@ -459,8 +459,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-metrics
   namespace: paceline-system
 spec:
@@ -480,8 +480,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-pod-deletion
 spec:
   failurePolicy: Ignore
@@ -520,8 +520,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-pod-deletion
 spec:
   policyName: paceline-pod-deletion
@@ -535,8 +535,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-pod-eviction
 spec:
   failurePolicy: Ignore
@@ -568,8 +568,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
   name: paceline-pod-eviction
 spec:
   paramRef:
@@ -653,12 +653,12 @@ spec:
   - args:
     - --namespace=paceline-system
     - --name=paceline-test
-    - --image=localhost/paceline/trainer:0.6.0
+    - --image=localhost/paceline/trainer:0.7.0
     command:
     - python3
     - -m
     - paceline_operator.helm_test
-    image: localhost/paceline/operator:0.6.0
+    image: localhost/paceline/operator:0.7.0
     imagePullPolicy: IfNotPresent
     name: test
     securityContext:
@@ -685,8 +685,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
     rbac.authorization.k8s.io/aggregate-to-view: 'true'
@@ -712,8 +712,8 @@ metadata:
     app.kubernetes.io/instance: paceline
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: paceline-operator
-    app.kubernetes.io/version: 0.6.0
-    helm.sh/chart: paceline-0.6.0
+    app.kubernetes.io/version: 0.7.0
+    helm.sh/chart: paceline-0.7.0
     rbac.authorization.k8s.io/aggregate-to-admin: 'true'
     rbac.authorization.k8s.io/aggregate-to-edit: 'true'
   name: paceline-edit

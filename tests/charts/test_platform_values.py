@@ -90,7 +90,7 @@ def test_run_as_user_can_be_unset_for_openshift(context: Any) -> None:
 
 def test_digest_pins_the_operator_image() -> None:
     images = {pod["containers"][0]["image"] for pod in pods({"image": {"registry": "r.test/ml", "digest": DIGEST}})}
-    assert images == {f"r.test/ml/operator:0.6.0@{DIGEST}"}
+    assert images == {f"r.test/ml/operator:0.7.0@{DIGEST}"}
 
 
 def test_extras_and_the_log_format_reach_the_operator() -> None:

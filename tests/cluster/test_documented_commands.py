@@ -150,7 +150,7 @@ def test_kubernetes_page_commands_build_install_and_train(trainings: Trainings) 
         build = line.replace("make images", "tests/cluster/images build")  # the same, with this machine's base image
         subprocess.run(["bash", "-c", build], cwd=ROOT, check=True, timeout=600)
     for name in ("operator", "trainer"):  # there is no registry to push them to
-        tagged = (f"localhost/paceline/{name}:0.6.0", f"{OTHERS}/{name}:0.6.0")
+        tagged = (f"localhost/paceline/{name}:0.7.0", f"{OTHERS}/{name}:0.7.0")
         subprocess.run(
             inside(
                 "ctr", "-a", str(HOME / "state/containerd.sock"), "-n", "k8s.io", "images", "tag", "--force", *tagged

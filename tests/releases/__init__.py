@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("f05779f", "a51ea20", "5c49047", "d6ab2bd6", "7b1c5131", "610d7481", "2fecea2f", "115dff21")
+RELEASES = ("f05779f", "a51ea20", "5c49047", "d6ab2bd6", "7b1c5131", "610d7481", "2fecea2f", "115dff21", "024f7433")
 FIXTURES = Path(__file__).with_name("fixtures")
 SCRIPTS = Path(__file__).with_name("scripts")
 

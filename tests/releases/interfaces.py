@@ -4,7 +4,6 @@ Run as a script in the root of a release, it writes that release's lists into th
 """
 
 import argparse
-import importlib
 import inspect
 import json
 import sys
@@ -15,9 +14,11 @@ from typing import Any
 import yaml
 
 import paceline
+from paceline import client
 from paceline.cli import commands
-from paceline_core import errors
+from paceline.diagnosis.telemetry import metrics
 from paceline_core.spec import DistributedTraining
+from paceline_operator.observability.metrics import DECLARED
 
 Schema = dict[str, Any]
 
@@ -28,14 +29,9 @@ def python_api(_: Path) -> Iterator[str]:
         if inspect.isclass(getattr(paceline, name)):
             continue
         yield from _parameters(getattr(paceline, name), f"paceline.{name}")
-    for name, error in inspect.getmembers(errors, inspect.isclass):
-        yield from (f"errors.{name} is a {base.__name__}" for base in error.__mro__[1:-2])
 
 
-def client_api(root: Path) -> Iterator[str]:
-    if not (root / "trainer/paceline/client").exists():  # Before 5c49047.
-        return
-    client = importlib.import_module("paceline.client")
+def client_api(_: Path) -> Iterator[str]:
     for name in client.__all__:
         exported = getattr(client, name)
         yield from _parameters(exported, name)
@@ -69,12 +65,8 @@ def chart_values(root: Path) -> Iterator[str]:
     yield from _keys(yaml.safe_load((root / "charts/paceline/values.yaml").read_text()), "values")
 
 
-def metric_names(root: Path) -> Iterator[str]:
-    flat = (root / "operator/paceline_operator/metrics.py").exists()  # The layout of f05779f.
-    operator = importlib.import_module(f"paceline_operator{'' if flat else '.observability'}.metrics")
-    has_wings = (root / "trainer/paceline/diagnosis").exists()  # The layout since 0.4.0.
-    metrics = importlib.import_module(f"paceline{'.diagnosis' if has_wings else ''}.telemetry.metrics")
-    for metric in (*metrics.WORKER, *metrics.SERVER, *operator.DECLARED):
+def metric_names(_: Path) -> Iterator[str]:
+    for metric in (*metrics.WORKER, *metrics.SERVER, *DECLARED):
         yield f"{metric.name} is a {metric.kind}"
         yield from (f"{metric.name} has the label {label}" for label in metric.labels)
 

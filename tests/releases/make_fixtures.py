@@ -1,6 +1,6 @@
-"""Regenerates `fixtures/` with the code of released commits: `python -m tests.releases.make_fixtures [COMMIT ...]`.
+"""Records a release's fixtures with its own code: `python -m tests.releases.make_fixtures COMMIT`.
 
-This needs the git history; the tests do not. Run it to add a release, never to make a failing test pass.
+This needs the git history; the tests do not. Run it once for a new release, never to make a failing test pass.
 """
 
 import gzip
@@ -21,158 +21,129 @@ from typing import IO, Any
 
 import yaml
 
-from tests.releases import FIXTURES, RELEASES, SCRIPTS
+from tests.releases import FIXTURES, SCRIPTS
+from tests.releases.stored_runs import STOPPED_JOBS, stopped_job
 
 HERE = Path(__file__).parent
-WITHOUT_CHECKPOINTS = "f05779f"
-WITHOUT_CLIENT_AND_FRAMEWORKS = ("f05779f", "a51ea20")
-WITHOUT_FRAMEWORK_FIXTURES = "d6ab2bd6"
-WITHOUT_SHARDS_AND_TABLES = ("f05779f", "a51ea20", "5c49047")
-WITHOUT_OBSERVE_AND_FROZEN_FILES = (*WITHOUT_SHARDS_AND_TABLES, "d6ab2bd6")
-WITHOUT_SHARED_FOLDERS_AND_EXPLANATIONS = (*WITHOUT_OBSERVE_AND_FROZEN_FILES, "7b1c5131")
-WITHOUT_COMMAND_AND_FURTHER_MODELS = (*WITHOUT_SHARED_FOLDERS_AND_EXPLANATIONS, "610d7481")
-WITHOUT_RECORD = (*WITHOUT_COMMAND_AND_FURTHER_MODELS, "2fecea2f")
-WITH_RESULTS = {
-    "Sharded": "with_shards.py",
-    "Tables": "with_tables.py",
-    "Straggler": "longer.py",
-    "TwoModels": "with_two_models.py",
-}
 FRAMEWORKS = {"Trainer": "with_trainer.py", "Lightning": "with_lightning.py"}
-# Each checkpoint's script, and the training of `strategies` that it uses.
-RESUMABLE = {
-    "Synchronous": ("train.py", "Synchronous"),
-    "AllReduce": ("train.py", "AllReduce"),
-    "LocalSteps": ("train.py", "LocalSteps"),
-    "RegisteredShards": ("with_registered_shards.py", "AllReduce"),
-    "Frozen": ("with_frozen.py", "Synchronous"),
-    "FrozenShards": ("with_frozen_shards.py", "AllReduce"),
+
+
+def servers(strategy: str, replicas: int = 1, **settings: Any) -> dict[str, Any]:
+    return {"topology": "ParameterServer", "parameterServer": {"strategy": strategy, "replicas": replicas, **settings}}
+
+
+# Each training that saves has one checkpoint, in the middle of its second epoch.
+RING = {"topology": "AllReduce"}
+SAVING_RING = RING | {"checkpoint": {"everySteps": 8}}
+SYNCHRONOUS = servers("Synchronous", replicas=2) | {"checkpoint": {"everySteps": 8}}
+ASYNCHRONOUS = servers("Asynchronous", asynchronous={"maxStaleness": 2})
+LOCAL_STEPS = servers("LocalSteps", localSteps={"steps": 3, "outer": {"learningRate": 0.5, "momentum": 0.5}})
+# The trainings whose whole run folders and results are stored.
+WITH_RESULTS = {
+    "Sharded": ("with_shards.py", SAVING_RING),
+    "Tables": ("with_tables.py", SYNCHRONOUS),
+    "Straggler": ("longer.py", RING),
+    "TwoModels": ("with_two_models.py", RING),
 }
-LOCAL_STEPS = {"steps": 3, "outer": {"learningRate": 0.5, "momentum": 0.5}}
+# The trainings of which only the checkpoint is stored.
+RESUMABLE = {
+    "Synchronous": ("train.py", SYNCHRONOUS),
+    "AllReduce": ("train.py", SAVING_RING),
+    "LocalSteps": ("train.py", LOCAL_STEPS | {"checkpoint": {"everySteps": 3}}),
+    "RegisteredShards": ("with_registered_shards.py", SAVING_RING),
+    "Frozen": ("with_frozen.py", SYNCHRONOUS),
+    "FrozenShards": ("with_frozen_shards.py", SAVING_RING),
+}
 
 
-def main(commits: list[str]) -> None:
-    for commit in commits:
-        with tempfile.TemporaryDirectory() as temporary:
-            source = Path(temporary).resolve()
-            archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True, check=True)
-            subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-            target = FIXTURES / commit
-            shutil.rmtree(target, ignore_errors=True)
-            for script, folder in (("interfaces.py", "interfaces"), ("record_resources.py", "resources")):
-                (target / folder).mkdir(parents=True)
-                python(source, HERE / script, target / folder)
-            drop_earlier_interfaces(commit)
-            project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-            (target / "version.txt").write_text(project["version"] + "\n")
-            shutil.copytree(SCRIPTS, source, dirs_exist_ok=True)
-            shutil.copy(HERE / "moved_names.py", source)
-            for strategy, spec in specs(commit).items():
-                record_run(source, strategy, spec, target / "trainings" / strategy)
-                if "checkpoint" in spec:
-                    record_resumed_weights(source, strategy, target / "resumed" / strategy)
-                    record_export(source, source / strategy, target / "exported" / strategy)
-                if strategy in WITH_RESULTS:
-                    python(source, HERE / "record_results.py", "training.yaml", f"storage/{strategy}")
-            copy_files(source, "storage", target / "storage")
-            if commit not in WITHOUT_CLIENT_AND_FRAMEWORKS:
-                for name in FRAMEWORKS if commit != WITHOUT_FRAMEWORK_FIXTURES else ():
-                    record_framework(source, name, target)
-                (source / "recorded").mkdir()
-                python(source, HERE / "record_submission.py", SCRIPTS / "train.py", "recorded")
-                copy_files(source, "recorded", target / "submitted")
-            if commit not in WITHOUT_OBSERVE_AND_FROZEN_FILES:
-                record_resumable(source, commit, target)
-                record_observed_job(source, target / "observed")
-                python(source, HERE / "record_working_directory.py", "unfinished")
-                copy_files(source, "unfinished", target / "working_directory")
-            if commit not in WITHOUT_SHARED_FOLDERS_AND_EXPLANATIONS:
-                record_failed_job(source, target / "explained")
-                python(source, HERE / "record_shared_folders.py", "with-shared-folders")
-                copy_files(source, "with-shared-folders", target / "shared_folders")
-            if commit not in WITHOUT_COMMAND_AND_FURTHER_MODELS:
-                python(source, HERE / "record_command_resources.py", target / "resources")
-                record_command_job(source, target / "command")
-            if commit not in WITHOUT_RECORD:
-                record_attempts(source, target / "record")
-                record_restarted_run(source, target / "restarted")
+def main(commit: str) -> None:
+    target = FIXTURES / commit
+    target.mkdir()
+    with tempfile.TemporaryDirectory() as temporary:
+        source = Path(temporary).resolve()
+        archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        (target / "version.txt").write_text(project["version"] + "\n")
+        shutil.copytree(SCRIPTS, source, dirs_exist_ok=True)
+        record_interfaces(source, target)
+        record_trainings(source, target)
+        record_pods(source, target)
+        record_jobs(source, target)
 
 
-def drop_earlier_interfaces(commit: str) -> None:
-    """Keep only the lines that this release adds. The tests read those of all releases."""
-    for file in (FIXTURES / commit / "interfaces").iterdir():
-        lines = set(file.read_text().splitlines(keepends=True))
-        for release in RELEASES[: RELEASES.index(commit)]:
-            for earlier in FIXTURES.glob(f"{release}/interfaces/{file.name}"):
-                lines -= set(earlier.read_text().splitlines(keepends=True))
-        file.write_text("".join(sorted(lines)))
+def record_interfaces(source: Path, target: Path) -> None:
+    """Store what programs rely on. Only the newest release keeps this."""
+    for earlier in (*FIXTURES.glob("*/interfaces"), *FIXTURES.glob("*/examples")):
+        shutil.rmtree(earlier)
+    (target / "interfaces").mkdir()
+    python(source, HERE / "interfaces.py", target / "interfaces")
+    copy_files(source, "manifests/examples", target / "examples", ("**/*.yaml",))
 
 
-def strategies(commit: str) -> dict[str, dict[str, Any]]:
-    """Return a spec for each strategy. Each that saves has one checkpoint, in the middle of its second epoch."""
-
-    def servers(strategy: str, replicas: int = 1, **settings: Any) -> dict[str, Any]:
-        section = {"strategy": strategy, "replicas": replicas, **settings}
-        return {"topology": "ParameterServer", "parameterServer": section}
-
-    found = {
-        "Asynchronous": servers("Asynchronous", asynchronous={"maxStaleness": 2}),
-        "Synchronous": servers("Synchronous", replicas=2),
-        "AllReduce": {"topology": "AllReduce"},
-    }
-    if commit != WITHOUT_CHECKPOINTS:
-        found["Synchronous"]["checkpoint"] = {"everySteps": 8}
-        found["AllReduce"]["checkpoint"] = {"everySteps": 8}
-        found["LocalSteps"] = servers("LocalSteps", localSteps=LOCAL_STEPS) | {"checkpoint": {"everySteps": 3}}
-    return found
-
-
-def specs(commit: str) -> dict[str, dict[str, Any]]:
-    """Return the trainings whose whole run folders are stored."""
-    found = strategies(commit)
-    if commit not in WITHOUT_SHARDS_AND_TABLES:
-        found = {
-            "Asynchronous": found["Asynchronous"],
-            "Sharded": found["AllReduce"],
-            "Tables": found["Synchronous"],
-            "Straggler": {"topology": "AllReduce"},
-        }
-    if commit not in WITHOUT_COMMAND_AND_FURTHER_MODELS:
-        found["TwoModels"] = {"topology": "AllReduce"}
-    return found
-
-
-def record_run(source: Path, strategy: str, spec: dict[str, Any], target: Path) -> None:
-    # The long delay causes a finding, and the short one makes some asynchronous gradients too stale.
-    delay = "500ms" if strategy in WITH_RESULTS else "20ms"
-    slow = ["--slow", "worker-0=5ms", "--slow", f"worker-1={delay}"]
-    train(source, strategy, spec, WITH_RESULTS.get(strategy, "train.py"), 2, *slow)
-    copy_files(source, strategy, target)
-
-
-def record_framework(source: Path, name: str, target: Path) -> None:
-    """Store a framework's checkpoint. One worker is enough, and halves the time that tests spend on imports."""
-    train(source, name, {"topology": "AllReduce", "checkpoint": {"everySteps": 8}}, FRAMEWORKS[name], 1)
-    store_checkpoint(source, name, target, "frameworks")
-
-
-def record_resumable(source: Path, commit: str, target: Path) -> None:
+def record_trainings(source: Path, target: Path) -> None:
+    """Store the run folders, checkpoints and results of scripts that call `paceline.distribute`."""
+    # The short delay makes some asynchronous gradients too stale, and the long one causes a finding.
+    record_run(source, "Asynchronous", ASYNCHRONOUS, "train.py", "20ms", target)
+    for name, (script, spec) in WITH_RESULTS.items():
+        record_run(source, name, spec, script, "500ms", target)
+        python(source, HERE / "record_results.py", "training.yaml", f"storage/{name}")
+    copy_files(source, "storage", target / "storage")
+    for name, script in FRAMEWORKS.items():  # One worker is enough, and halves the time that tests spend on imports.
+        train(source, name, SAVING_RING, script, 1)
+        store_checkpoint(source, name, target, "frameworks")
     pretrained = source / "pretrained"  # See scripts/frozen_model.py.
-    for name, (script, strategy) in RESUMABLE.items():
+    for name, (script, spec) in RESUMABLE.items():
         pretrained.touch()
-        train(source, name, strategies(commit)[strategy], script, 2)
+        train(source, name, spec, script, 2)
         pretrained.unlink()
         store_checkpoint(source, name, target, "resumable")
 
 
-def record_observed_job(source: Path, target: Path) -> None:
+def record_pods(source: Path, target: Path) -> None:
+    """Store what the operator, the client and the pods leave in the API server and in storage."""
+    (target / "resources").mkdir()
+    python(source, HERE / "record_resources.py", target / "resources")
+    python(source, HERE / "record_command_resources.py", target / "resources")
+    (source / "recorded").mkdir()
+    python(source, HERE / "record_submission.py", SCRIPTS / "train.py", "recorded")
+    copy_files(source, "recorded", target / "submitted")
+    python(source, HERE / "record_working_directory.py", "unfinished")
+    copy_files(source, "unfinished", target / "working_directory")
+    python(source, HERE / "record_shared_folders.py", "with-shared-folders")
+    copy_files(source, "with-shared-folders", target / "shared_folders")
+    record_attempts(source, target / "record")
+
+
+def record_jobs(source: Path, target: Path) -> None:
+    """Store the folders of jobs that have a launcher of their own."""
     python(source, *observe("observed", "with_ddp.py"))
-    copy_files(source, "observed", target)
-
-
-def record_failed_job(source: Path, target: Path) -> None:
+    copy_files(source, "observed", target / "observed")
     python(source, *observe("explained", "with_failing_rank.py"), exit_code=1)
-    copy_files(source, "explained", target)
+    copy_files(source, "explained", target / "explained")
+    record_command_job(source, target / "command")
+    record_restarted_run(source, target / "restarted")
+    for name in STOPPED_JOBS:
+        record_stopped_job(source, name, target / "stopped" / name)
+
+
+def record_stopped_job(source: Path, name: str, target: Path) -> None:
+    """Store what a job with `keepProgress` leaves after Ctrl-C, and the outcome of its resume."""
+    (source / "interrupt").touch()  # See scripts/stopped_job.py.
+    python(source, *stopped_job(name, "--run-dir", f"{name}-stopped"), exit_code=130)
+    copy_files(source, f"{name}-stopped", target / "run")
+    copy_files(source, "out", target / "out")
+    python(source, *stopped_job(name, "--resume", f"{name}-stopped", "--run-dir", f"{name}-continued"))
+    shutil.move(source / "outcome.json", target)
+    shutil.rmtree(source / "out")
+
+
+def record_run(source: Path, name: str, spec: dict[str, Any], script: str, delay: str, target: Path) -> None:
+    train(source, name, spec, script, 2, "--slow", "worker-0=5ms", "--slow", f"worker-1={delay}")
+    copy_files(source, name, target / "trainings" / name)
+    if "checkpoint" in spec:
+        record_resumed_weights(source, name, target / "resumed" / name)
+        record_export(source, source / name, target / "exported" / name)
 
 
 def record_command_job(source: Path, target: Path) -> None:
@@ -241,10 +212,7 @@ def copy_files(source: Path, folder: str, target: Path, patterns: tuple[str, ...
 
 
 def record_resumed_weights(source: Path, strategy: str, target: Path) -> None:
-    """Store the weights that the release reaches from its own checkpoint.
-
-    With a51ea20's LocalSteps they differ from the uninterrupted run's, because the workers' optimizers restart empty.
-    """
+    """Store the weights that the release reaches from its own checkpoint."""
     folder = source / f"{strategy}-resumed"
     python(source, "-m", "paceline.cli", "run", f"{strategy}/manifest.yaml", "--resume", strategy, "--run-dir", folder)
     target.mkdir(parents=True)
@@ -272,6 +240,7 @@ def anonymous(file: Path, source: Path) -> bytes:
 
 def anonymous_text(text: bytes, source: Path) -> bytes:
     text = text.replace(f"{source}/".encode(), b"").replace(sys.prefix.encode(), b"/venv")
+    text = text.replace(f"{sys.base_prefix}/".encode(), b"/usr/")
     text = text.replace(f'"{socket.gethostname()}"'.encode(), b'"localhost"')
     assert not re.search(b"PRIVATE KEY|" + re.escape(bytes(source)), text), text
     return text
@@ -313,4 +282,4 @@ def python(source: Path, *arguments: str | Path, exit_code: int = 0, output: IO[
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or list(RELEASES))
+    main(sys.argv[1])

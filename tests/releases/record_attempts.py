@@ -19,7 +19,7 @@ from paceline_core.lifecycle import in_place
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest import record_policy, validation
-from paceline_core.story import events
+from paceline_core.story import description, events
 from tests.operator.api import KEY, Api, Operator, run
 from tests.support import s3
 from tests.support.records import UID
@@ -46,7 +46,7 @@ def start(launch: ProcessSettings, arguments: list[str], variables: dict[str, st
     return subprocess.Popen(command, env=os.environ | launch.to_environment() | variables)
 
 
-def run_attempt(attempt: int, status: dict[str, Any]) -> dict[str, tuple[int, str]]:
+def run_attempt(attempt: int, status: dict[str, Any], described: str) -> dict[str, tuple[int, str]]:
     """Run the pods of one attempt, and return each worker's exit code and termination message."""
     folder = Path(f"attempt-{attempt}").absolute()
     folder.mkdir()
@@ -72,7 +72,7 @@ def run_attempt(attempt: int, status: dict[str, Any]) -> dict[str, tuple[int, st
         launch = replace(launch, node=node_of(name, attempt), termination_log=str(folder / name))
         (folder / name).touch()
         port = free_port()
-        variables = {in_place.POD_ID: name, in_place.ADDRESS: f"127.0.0.1:{port}"}
+        variables = {in_place.POD_ID: name, in_place.ADDRESS: f"127.0.0.1:{port}", description.VARIABLE: described}
         variables |= record_policy.RecordSettings(location=location).to_environment()
         pods[name] = start(launch, COMMAND[1:], variables)
         eventually(lambda port=port: s3.answers(port))
@@ -90,6 +90,8 @@ def run_attempt(attempt: int, status: dict[str, Any]) -> dict[str, tuple[int, st
 async def record(api: Api, client: Any) -> None:
     operator = Operator(client)
     api.create(strategy="AllReduce", security={"transport": "Insecure"})["spec"]["workers"]["launcher"] = "Command"
+    resource = MANIFEST | {"metadata": {"name": KEY.name, "namespace": KEY.namespace, "uid": UID}}
+    described = description.of_resource(resource, validation.training(MANIFEST).spec).to_variable()
     for attempt in range(ATTEMPTS):
         await operator.reconcile()
         while api.status()["attempt"] < attempt:  # The backoff.
@@ -100,7 +102,7 @@ async def record(api: Api, client: Any) -> None:
             api.pods[f"{KEY.name}-{name}"]["spec"]["nodeName"] = node_of(name, attempt)
         api.start()
         await operator.reconcile()
-        for name, (code, message) in run_attempt(attempt, api.status()).items():
+        for name, (code, message) in run_attempt(attempt, api.status(), described).items():
             assert bool(code) == (attempt < ATTEMPTS - 1), message
             api.end(f"{KEY.name}-{name}", code=code, message=message)
 

@@ -12,13 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from paceline_core.lifecycle.injection import Injection
+from paceline_operator.inputs.observed import DecisionSettings
 from paceline_operator.settings import Settings
 from tests.operator.api import KEY, Api, Operator, run, running
-from moved_names import find
 
-DecisionSettings = find(
-    "paceline_operator.inputs.observed:DecisionSettings", "paceline_operator.decisions.decision:DecisionSettings"
-)
 INJECT_PACELINE = {"Command": "Auto", "CommandWithCopy": "Always"}
 
 

@@ -35,7 +35,7 @@ async def restart_and_run(api: Api, client: Any) -> Operator:
 
 async def crash(api: Api, operator: Operator) -> None:
     api.end("digits-ps-0", code=1)
-    await (getattr(operator, "reconcile", None) or operator.look)()
+    await operator.reconcile()
 
 
 async def succeed(api: Api, client: Any) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import yaml
 
-from moved_names import Launch, Role, find, replicas, validation
+from paceline_core.lifecycle.launch import ProcessSettings, Role, replicas
+from paceline_core.manifest import results_policy, validation
 
-results_policy = find("paceline_core.manifest.results_policy", "paceline_core.results_policy")
 UID = "01234567-89ab-cdef-0123-456789abcdef"
 WORKER = """
 import pathlib, runpy, sys, paceline
@@ -40,7 +40,7 @@ def record(manifest: Path, storage: Path, scratch: Path) -> None:
     results = results_policy.Results(to=str(storage.parent)).location(storage.name, UID)
     pods = []
     for role, ordinal in replicas(spec):
-        launch = Launch(role, ordinal, "test", "a" * 32, spec, servers, results=results)
+        launch = ProcessSettings(role, ordinal, "test", "a" * 32, spec, servers, results=results)
         launch = replace(launch, weights=tempfile.mkdtemp(dir=scratch))
         arguments = ["-c", WORKER, str(script)]
         if role is not Role.WORKER:

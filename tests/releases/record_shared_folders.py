@@ -11,15 +11,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+from paceline.launch.results import shared_folders
+from paceline_core.lifecycle.launch import ProcessSettings, Role
+from paceline_core.manifest import results_policy, validation
 from tests.support.runs import manifest
-from moved_names import Launch, Role, find, validation
 
-results_policy = find("paceline_core.manifest.results_policy", "paceline_core.results_policy")
-shared_folders = find(
-    "paceline.launch.results.shared_folders",
-    "paceline.launch.pod.shared_folders",
-    "paceline.launcher.pod.shared_folders",
-)
 FOLDER = "checkpoints"
 # Each training's UID, and what the script of each attempt does before it fails.
 TRAININGS = {
@@ -39,7 +35,7 @@ def record(storage: Path, coordinator: str) -> None:
         for attempt, script in attempts.items():
             with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as weights:
                 Path(folder, FOLDER).symlink_to(storage / "results/shared/files" / FOLDER)  # A pod mounts it.
-                launch = Launch(
+                launch = ProcessSettings(
                     Role.WORKER, 0, "test", attempt * 32, spec, (coordinator,), results=results, weights=weights
                 )
                 command = [sys.executable, "-m", "paceline.entrypoint", "sh", "-ec", f"{script}; exit 3"]

@@ -3,7 +3,6 @@
 Run it in the root of a release, with the script to train and a folder for the results as its arguments.
 """
 
-import importlib
 import json
 import os
 import shutil
@@ -13,16 +12,16 @@ import sys
 from pathlib import Path
 
 from paceline.client import Script, Submission, code_delivery, code_upload
+from paceline_core.lifecycle.launch import ProcessSettings, Role
+from paceline_core.manifest import validation
+from tests.support import records
 from tests.support.runs import manifest
-from moved_names import Launch, Role, validation
 
 
 def record_code(script: Path, target: Path) -> None:
     submission = Submission.of_script(Script(script), code=script.parent)
-    has_secrets = hasattr(code_upload, "SECRETS_BYTES")  # Since d6ab2bd6.
-    arguments = (False,) if has_secrets else (submission.name, None)
-    with code_upload.packed(submission.code, *arguments) as code:
-        archive = code.in_secrets("train-code")[0] if has_secrets else code.archive
+    with code_upload.packed(submission.code, False) as code:
+        archive = code.in_secrets("train-code")[0]
         shutil.copyfile(code.file, target / code.file.name)
         document = code_delivery.with_code(submission.manifest, archive)
     (target / "training.json").write_text(json.dumps(document, indent=1) + "\n")
@@ -32,19 +31,13 @@ def record_report(script: Path, target: Path) -> None:
     """Start each process as a pod would. The first pod of worker 1 fails, and its replacement succeeds."""
     saved = Path("saved").absolute()
     settings = {"security": {"transport": "Insecure"}}
-    variables = {}
-    has_record = Path("trainer/paceline/launch/record").exists()  # Since 115dff21, it replaces the report.
-    if has_record:
-        records = importlib.import_module("tests.support.records")
-        variables = records.settings_of(saved).to_environment()
-    else:
-        settings["checkpoint"] = {"everySteps": 100, "to": str(saved)}
+    variables = records.settings_of(saved).to_environment()
     spec = validation.training(manifest(["python", script.name], "AllReduce", **settings)).spec
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
 
     def start(role: Role, ordinal: int, *arguments: str) -> subprocess.Popen[bytes]:
-        launch = Launch(role, ordinal, "test", "a" * 32, spec, (address,), listen=address)
+        launch = ProcessSettings(role, ordinal, "test", "a" * 32, spec, (address,), listen=address)
         command = [sys.executable, "-m", "paceline.entrypoint", sys.executable, *arguments]
         return subprocess.Popen(command, env=os.environ | launch.to_environment() | variables)
 
@@ -52,12 +45,7 @@ def record_report(script: Path, target: Path) -> None:
     pods = [start(Role.COORDINATOR, 0, "-m", "paceline.server")]
     pods += [start(Role.WORKER, ordinal, str(script)) for ordinal in range(2)]
     assert [pod.wait() for pod in pods] == [0, 0, 0]
-    if has_record:
-        shutil.copytree(saved / "test/record", target / "record")
-        return
-    reports = shutil.copytree(saved / "test/reports", target / "reports")
-    (stored,) = reports.glob("*/manifest.yaml")
-    stored.write_text(stored.read_text().replace(str(saved), "/checkpoints"))
+    shutil.copytree(saved / "test/record", target / "record")
 
 
 if __name__ == "__main__":

@@ -11,10 +11,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+from paceline_core.lifecycle.launch import ProcessSettings, Role
+from paceline_core.manifest import results_policy, validation
 from tests.support.runs import manifest
-from moved_names import Launch, Role, find, validation
 
-results_policy = find("paceline_core.manifest.results_policy", "paceline_core.results_policy")
 FIRST_UID = "11111111-1111-1111-1111-111111111111"
 SECOND_UID = "22222222-2222-2222-2222-222222222222"
 # Each pod's training, attempt and ordinal, and what its script does before it fails.
@@ -33,7 +33,7 @@ def record(storage: Path, coordinator: str) -> None:
         results = results_policy.Results(to=str(storage.parent)).location(storage.name, uid)
         with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as weights:
             Path(folder, "deleted.txt").write_text("submitted")
-            launch = Launch(
+            launch = ProcessSettings(
                 Role.WORKER, ordinal, "test", attempt * 32, spec, (coordinator,), results=results, weights=weights
             )
             environment = os.environ | launch.to_environment() | {results_policy.POLICY: '{"resume": true}'}

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from tests.releases import FIXTURES, SCRIPTS
 from tests.support.runs import LONGEST_SECONDS, Outcome, command, environment
 
 KINDS = ("trainings", "frameworks", "resumable")
+STOPPED_JOBS = ("trainer", "lightning")
 
 
 def copy_run(release: str, name: str, tmp_path: Path) -> Path:
@@ -34,6 +36,12 @@ def run_again(stored: Path, folder: Path, *arguments: str) -> Outcome:
     )
     assert done.returncode == 0, done.stdout
     return Outcome(done.returncode, done.stdout, folder)
+
+
+def stopped_job(name: str, *options: str) -> list[str]:
+    """Return Python's arguments for running a job with `keepProgress` on two local pods."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"stopped_{name}.py"]
+    return ["-m", "paceline.cli", "run", "--workers", "2", "--keep-progress", *options, "--", *torchrun]
 
 
 def weights(folder: Path, file: str = "weights.safetensors") -> dict[str, list[float]]:

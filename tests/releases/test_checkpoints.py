@@ -24,16 +24,6 @@ STEPS_LEFT = {
 }
 CHECKPOINTS = sorted((folder.parents[1].name, folder.name) for folder in FIXTURES.glob("*/resumed/*"))
 FIRST_IN_7B1C5131 = {"RegisteredShards": 4, "Frozen": 5, "FrozenShards": 5}  # With their formats.
-WITH_RECORD_IN_CI = ("Frozen", "RegisteredShards")  # 610d7481 adds a record of the run, for servers and for shards.
-
-
-def is_in_sweep(release: str, name: str) -> bool:
-    """Return True for Lightning, and for a row whose format an earlier release's row covers."""
-    new_formats = {"7b1c5131": FIRST_IN_7B1C5131, "610d7481": WITH_RECORD_IN_CI, "2fecea2f": (), "115dff21": ()}
-    return name == "Lightning" or name not in new_formats.get(release, [name])
-
-
-RESUMED = [pytest.param(*row, marks=[pytest.mark.sweep] * is_in_sweep(*row)) for row in CHECKPOINTS]
 
 
 @pytest.mark.parametrize(("name", "expected"), FIRST_IN_7B1C5131.items())
@@ -43,7 +33,18 @@ def test_fixture_has_its_declared_checkpoint_format(name: str, expected: int) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "name"), RESUMED)
+# CI resumes the first checkpoint of each format, and three of the last release's.
+@pytest.mark.sweep_except(
+    *("a51ea20-Synchronous", "a51ea20-LocalSteps", "5c49047-AllReduce", "d6ab2bd6-Sharded", "d6ab2bd6-Tables"),
+    *(
+        "7b1c5131-RegisteredShards",
+        "7b1c5131-FrozenShards",
+        "024f7433-Frozen",
+        "024f7433-AllReduce",
+        "024f7433-Trainer",
+    ),
+)
+@pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
 def test_released_checkpoint_resumes(tmp_path: Path, release: str, name: str) -> None:
     stored = copy_run(release, name, tmp_path)
     resumed = run_again(stored, tmp_path / "resumed", "--resume", str(stored))

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from paceline import cli
-from tests.releases import FIXTURES
+from tests.releases import FIXTURES, RELEASES
 from tests.releases.stored_runs import lost, output_of
 from tests.trainer.conftest import s3_server  # noqa: F401 - a fixture
 
-RECORDS = sorted(FIXTURES.glob("*/record"))
+RECORDS = [record for release in RELEASES for record in FIXTURES.glob(f"{release}/record")]
 RESTARTED_RUNS = sorted(FIXTURES.glob("*/restarted"))
 WORKERS = ("worker-0", "worker-1")
 STEPS = 36
@@ -115,6 +115,17 @@ def test_released_run_with_a_restart_opens(fixture: Path, tmp_path: Path, capsys
     assert [worker["step"] for worker in first["workers"]] == [worker["step"] for worker in recorded["workers"]]
 
 
+@pytest.mark.parametrize("record", RECORDS[1:], ids=release_of)
+def test_released_description_and_evidence_are_shown(capsys, record: Path, address: str) -> None:
+    released = json.loads((record / "describe.json").read_text())
+    assert released["evidence"]["ranks"][0]["parameters"]
+    text = output_of(capsys, "describe", address)
+    assert all(
+        fact in text for fact in ("python with_incidents.py crash hang", released["description"]["software"]["torch"])
+    )
+
+
+@pytest.mark.parametrize("record", RECORDS[:1], ids=release_of)
 def test_record_without_a_description_is_listed_and_says_what_is_unknown(
     capsys, record: Path, address: str, monkeypatch
 ) -> None:

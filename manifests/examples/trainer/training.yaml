@@ -17,7 +17,7 @@ spec:
         securityContext: {fsGroup: 1000}
         containers:
           - name: trainer
-            image: localhost/paceline/trainer:0.6.0
+            image: localhost/paceline/trainer:0.7.0
             command: [torchrun, train.py, --output-dir, /team/out]
             volumeMounts:
               - {name: team, mountPath: /team}
