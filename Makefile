@@ -15,7 +15,7 @@ LOWEST_LACKS := Muon or SWALR or simulated or on_a_device or test_on_device or t
 # These rows need an Adagrad that creates its state lazily, and Lightning's WeightAveraging.
 LOWEST_LACKS += or accelerate-fsdp2 or lightning-servers
 # The lowest Trainer cannot resume on several CPUs, even without Paceline.
-LOWEST_LACKS += or test_every_resume_has_the_state or test_stop_of_one_pod_loses_no_step[trainer]
+LOWEST_LACKS += or test_every_resume_has_the_state or test_stop_of_one_pod_loses_no_step[trainer] or test_stopped_job_of_a_release
 # Each pytest process runs one training at a time, and a training has several processes and real timeouts. So there is one
 # for each CPU, and one more to use the time in which a training waits.
 JOBS ?= $(shell echo $$(($$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)))
@@ -26,8 +26,8 @@ TRAININGS := $(LOCAL) and not sweep and slow and not main
 # A target replaces its own earlier log of CPU time, which `make cpu-time` reads.
 CPU_LOG = build/cpu/$@
 # The files with such tests. Collecting all others for them would take half a minute.
-SLOW = $(shell grep -rl --include='test_*.py' 'mark\.slow' tests --exclude-dir=cluster)
-EXCLUSIVE = $(shell grep -rlw --include='test_*.py' exclusive tests)
+SLOW = $(shell $(BIN)/python -m tests.support.promises | grep -vE '^tests/(cluster|control_plane|cuda)/')
+EXCLUSIVE = $(shell grep -lw exclusive $(SLOW))
 # Python's container images set this. Without cached bytecode, every pytest process compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 SWEEP_SIZES := PACELINE_OUTAGE_SECONDS=60 PACELINE_SWEEP=25000 PACELINE_CUT_RUNS=1000 PACELINE_RUNS_AT_ONCE=40 \
@@ -71,7 +71,7 @@ test: $(READY) ## the fast tests, and one training for each topology and main pr
 	@rm -rf $(CPU_LOG)
 	@$(BIN)/pytest -m "$(LOCAL) and not sweep and (not slow or main)" $(PARALLEL) --cpu-log=$(CPU_LOG)
 
-test-trainings: $(READY) ## the other tests that need no root, outside server or CUDA, except the sweep's
+test-trainings: $(READY) ## the other trainings of the guarantees and of tests/mechanisms.toml that need no root
 	@rm -rf $(CPU_LOG)
 	@failed=0; $(BIN)/pytest -m "$(TRAININGS) and not exclusive" $(PARALLEL) --cpu-log=$(CPU_LOG) $(SLOW) || failed=1; \
 		$(BIN)/pytest -m "$(TRAININGS) and exclusive" --cpu-log=$(CPU_LOG) $(EXCLUSIVE) || failed=1; exit $$failed
@@ -86,7 +86,7 @@ test-old-versions: $(READY) ## the probe on old versions of Python and PyTorch, 
 	@$(BIN)/pytest --cpu-log=$(CPU_LOG) tests/old_versions
 
 # One test at a time, because each checks a gradient latency.
-test-stacks: $(READY) ## DeepSpeed and TRL against their controls, which it installs once
+test-stacks: $(READY) ## DeepSpeed against its control, which it installs once
 	@rm -rf $(CPU_LOG)
 	@$(BIN)/pytest -m "not sweep" --cpu-log=$(CPU_LOG) tests/stacks
 
@@ -113,7 +113,7 @@ lint: $(READY) ## format, style, types, layers, generated files
 	@$(BIN)/sphinx-build -q -W --keep-going -b dummy -d build/links docs build/links
 	@$(BIN)/python -m paceline_operator.definition.crd --check
 
-sweep: ## all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
+sweep: ## all other slow tests, all rows of the large tables, fuzzing and kill sweeps, with a new seed: hours (needs root)
 	@$(MAKE) --no-print-directory --keep-going --jobs 1 sweep-local sweep-cuda sweep-stacks sweep-cluster test-lowest
 
 # Exit code 5 means that the part has no exclusive test.
@@ -129,7 +129,7 @@ sweep-cuda: $(READY) ## the remaining rows of `make test-cuda`
 sweep-stacks: $(READY) ## the remaining stacks of `make test-stacks` (needs g++)
 	@$(SWEEP); $(BIN)/pytest -m sweep tests/stacks
 
-sweep-cluster: $(READY) ## the sweep's tests with a real cluster (needs root)
+sweep-cluster: $(READY) ## all tests with a real cluster (needs root)
 	@$(SWEEP); tests/cluster/run sweep
 
 # The overrides are needed because the Kubernetes client and twine ask for newer versions than the trainer does.

@@ -35,7 +35,7 @@ def test_every_readme_command_has_a_test():
 
 def is_defined(name: str) -> bool:
     file, _, test = name.removesuffix(SWEEP).partition("::")
-    return (TESTS / file).is_file() and f"def {test.partition('[')[0]}(" in (TESTS / file).read_text()
+    return (TESTS / file).is_file() and (not test or f"def {test.partition('[')[0]}(" in (TESTS / file).read_text())
 
 
 def test_named_tests_exist():

@@ -16,7 +16,7 @@ def test_table(row): pass
 
 @pytest.fixture
 def suite(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n  sweep\n  sweep_except\n  cluster")
+    pytester.makeini("[pytest]\nmarkers =\n  sweep\n  sweep_except\n  cluster\n  slow")
     return lambda *arguments: pytester.runpytest("-p", "tests.support.tiers", "-p", "no:cacheprovider", *arguments)
 
 
@@ -41,9 +41,17 @@ def test_marks_select_the_expected_tests(pytester, suite, arguments, passed):
 )
 def test_promised_test_must_run_in_ci(pytester, suite, monkeypatch, promised, is_refused):
     pytester.makepyfile(test_suite=SUITE)
-    monkeypatch.setattr(promises, "TESTS", pytester.path)
     monkeypatch.setattr(promises, "promised_tests", lambda: {f"test_suite.py::{promised}"})
     assert ("proves a promise" in suite().stderr.str()) == is_refused
+
+
+@pytest.mark.parametrize(("promised", "passed"), [("", 2), ("::test_slow", 2), ("::test_slow[1]", 1), (".other", 0)])
+def test_slow_test_runs_in_ci_only_if_it_is_named(pytester, suite, monkeypatch, promised, passed):
+    source = "import pytest\n@pytest.mark.slow\n@pytest.mark.parametrize('row', [1, 2])\ndef test_slow(row): pass"
+    pytester.makepyfile(test_suite=source)
+    monkeypatch.setattr(promises, "promised_tests", lambda: {f"test_suite.py{promised}"})
+    suite("-m", "not sweep").assert_outcomes(passed=passed)
+    suite("-m", "sweep").assert_outcomes(passed=2 - passed)
 
 
 def test_sweep_except_rejects_an_unknown_id(pytester, suite):

@@ -25,6 +25,7 @@ jobs:
           - {target: sweep-local, part: tests/trainer --ignore=tests/trainer/training/backends}
           - {target: sweep-local, part: tests --ignore=tests/trainer --ignore=tests/compatibility}
           - target: sweep-cuda
+          - target: sweep-stacks
           - target: sweep-cluster
     container:
       # The cluster tests install Debian's packages, and start a Kubernetes node, which needs privileges.

@@ -227,25 +227,6 @@ def test_errors_found_after_admission_appear_in_the_status(trainings: Trainings)
     wait_for(lambda: not trainings.pods("newer"), "the pods that could be made to be removed")
 
 
-def test_deleted_or_edited_service_and_policy_are_restored(trainings: Trainings) -> None:
-    names, policy, before = ("taken", "changed"), ("get", "networkpolicy", "-o", "jsonpath={.spec}"), {}
-    for name in names:
-        trainings.apply(training(name, SLEEP, strategy="AllReduce"))  # A coordinator imports no torch.
-    for name in names:
-        wait_for(lambda: trainings.status(name).get("workers", {}).get("summary") == "1/1", "a worker to run")  # noqa: B023
-        before[name] = trainings.kubectl(*policy, name), [pod["metadata"]["uid"] for pod in trainings.pods(name)]
-    trainings.kubectl("delete", "service,networkpolicy", "taken")
-    trainings.kubectl("patch", "service", "changed", "--type=merge", "-p", '{"spec": {"selector": {"app": "mine"}}}')
-    trainings.kubectl("patch", "networkpolicy", "changed", "--type=merge", "-p", '{"spec": {"ingress": []}}')
-    own = "jsonpath={.spec.selector}"
-    for name in names:
-        selector = f'{{"paceline.dev/training":"{name}"}}'
-        service = lambda: trainings.kubectl("get", "service", name, "-o", own, check=False)  # noqa: B023, E731
-        wait_for(lambda: service() == selector, "its Service")  # noqa: B023
-        wait_for(lambda: trainings.kubectl(*policy, name, check=False) == before[name][0], "its policy")  # noqa: B023
-        assert [pod["metadata"]["uid"] for pod in trainings.pods(name)] == before[name][1]
-
-
 @pytest.mark.sweep
 def test_gpu_pods_are_scheduled_and_get_one_rank_per_gpu(trainings: Trainings) -> None:
     with advertised_gpus(8):

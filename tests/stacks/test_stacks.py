@@ -123,7 +123,7 @@ def mean_of_ranks(rows, column):
 
 @pytest.mark.real_start
 @pytest.mark.timeout(900)
-@pytest.mark.sweep_except("zero-2", "trl-sft")
+@pytest.mark.sweep_except("zero-2")
 @pytest.mark.parametrize("stack", STACKS.values(), ids=STACKS)
 def test_stack_resumes_and_is_measured_as_it_logs_itself(tmp_path, stack):
     control = Job(stack, tmp_path / "control").run_without_paceline()

@@ -1,6 +1,10 @@
-"""The tests that CI must run: those that contributing/guarantees.md names, and those of the README's commands."""
+"""The slow tests that CI runs: those of contributing/guarantees.md, the README's commands and mechanisms.toml.
+
+Run as a script, it prints their files.
+"""
 
 import re
+import tomllib
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
@@ -56,6 +60,15 @@ def documented_incidents() -> list[str]:
     return [re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", row[0]) for row in rows]
 
 
+def mechanisms() -> list[str]:
+    sections = tomllib.loads((TESTS / "mechanisms.toml").read_text()).values()
+    return [name for section in sections for names in section.values() for name in names]
+
+
 def promised_tests() -> set[str]:
-    named = set(README_COMMANDS.values()).union(MAIN, *guarantees().values(), *incidents().values())
+    named = set(README_COMMANDS.values()).union(MAIN, mechanisms(), *guarantees().values(), *incidents().values())
     return {name for name in named if not name.endswith(SWEEP)}
+
+
+if __name__ == "__main__":
+    print(*sorted({f"tests/{name.partition('::')[0]}" for name in promised_tests()}), sep="\n")

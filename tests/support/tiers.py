@@ -15,6 +15,7 @@ MACHINE = "machine:"  # The prefix of a skip reason that CI accepts.
 @pytest.hookimpl(tryfirst=True)  # The marks must be there before `-m` selects.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the automatic marks, and leave out the sweep unless the user selects by mark or names a test."""
+    promised = promises.promised_tests()
     for item in items:
         if item.path.parent.name in CLUSTER_FOLDERS or "s3_server" in getattr(item, "fixturenames", ()):
             item.add_marker("cluster")
@@ -22,7 +23,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(item.path.parent.name)
         if item.path.parent.name == "control_plane":  # The operator must not inherit torch from the template.
             item.add_marker("real_start")
-        if item.nodeid.removeprefix("tests/").partition("[")[0] in promises.MAIN:
+        if _names(item).intersection(promises.MAIN):
             item.add_marker("main")
         if item.get_closest_marker("exclusive"):  # `make test` runs nothing alone.
             item.add_marker("slow")
@@ -30,15 +31,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("scalable")
         if (kept := item.get_closest_marker("sweep_except")) and item.callspec.id not in kept.args:
             item.add_marker("sweep")
+        if item.get_closest_marker("slow") and not item.get_closest_marker("cuda") and not _names(item) & promised:
+            item.add_marker("sweep")
     if any("::" in argument for argument in config.args):
         return
     _check_named_rows(items)
     if not config.getoption("lf", False):  # That option collects only parts of files.
-        _check_promises(items)
+        _check_promises(items, promised)
     if config.option.markexpr:
         return
     config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("sweep")])
     items[:] = [item for item in items if not item.get_closest_marker("sweep")]
+
+
+def _names(item: pytest.Item) -> set[str]:
+    """Return the names that select a test: FILE, FILE::TEST and FILE::TEST[ROW]."""
+    name = item.nodeid.removeprefix("tests/")
+    return {name.partition("::")[0], name.partition("[")[0], name}
 
 
 def _check_named_rows(items: list[pytest.Item]) -> None:
@@ -50,17 +59,15 @@ def _check_named_rows(items: list[pytest.Item]) -> None:
                 raise pytest.UsageError(f"sweep_except names {wanted}, which does not exist; correct the id")
 
 
-def _check_promises(items: list[pytest.Item]) -> None:
-    """Refuse to lose the test of a guarantee or of a command in the README, or to leave it to the sweep."""
-    files = {item.path for item in items}
-    kept = [item for item in items if not item.get_closest_marker("sweep")]
-    in_ci = {(item.path, name) for item in kept for name in (item.name, item.name.partition("[")[0])}
-    for promised in sorted(promises.promised_tests()):
-        file, _, name = promised.partition("::")
-        if promises.TESTS / file in files and (promises.TESTS / file, name) not in in_ci:
+def _check_promises(items: list[pytest.Item], promised: set[str]) -> None:
+    """Refuse to lose a test that CI must run, or to leave it to the sweep."""
+    collected = set().union(*map(_names, items))
+    in_ci = set().union(*(_names(item) for item in items if not item.get_closest_marker("sweep")))
+    for name in sorted(promised - in_ci):
+        if name.partition("::")[0] in collected:
             raise pytest.UsageError(
-                f"{promised} proves a promise, but is missing or runs only in the sweep; "
-                "restore it, or name another test in contributing/guarantees.md or tests/support/promises.py"
+                f"{name} proves a promise, but is missing or runs only in the sweep; restore it, or name another "
+                "test in contributing/guarantees.md, tests/mechanisms.toml or tests/support/promises.py"
             )
 
 

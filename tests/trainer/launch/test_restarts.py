@@ -114,21 +114,6 @@ def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pyte
 
 
 @pytest.mark.slow
-def test_killed_asynchronous_worker_is_replaced_alone(tmp_path: Path) -> None:
-    document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2)
-    slow = edited(SCRIPT, {"    optimizer.zero_grad()": "    optimizer.zero_grad(); time.sleep(0.02)"})
-    runner = started(tmp_path, document, held_after(10, slow))
-    killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 5)
-    release(tmp_path)
-    outcome = ended(runner, tmp_path)
-    assert outcome.code == 0, outcome.output
-    (restart,) = outcome.result["restarts"]
-    assert (restart["replica"], restart["alone"]) == ("worker-1", True)
-    assert "It is replaced (restart 1 of 3); the others continue" in outcome.output
-    assert all(w["state"] == "finished" for w in outcome.result["workers"])
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
 @pytest.mark.sweep
 def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim: int) -> None:

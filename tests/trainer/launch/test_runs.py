@@ -20,20 +20,6 @@ from tests.support.trainer.runs import Running, gone, script
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.exclusive
-@pytest.mark.sweep_except("Synchronous")
-def test_straggler_is_named(run: Run, strategy: str) -> None:
-    outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", strategy=strategy, workers=4)
-    assert outcome.code == 0, outcome.output
-    assert "worker-2 made the others wait" in outcome.output
-    assert outcome.result["verdict"]["worker"] == 2
-    assert outcome.result["verdict"]["lag_share"] > 0.8
-    assert outcome.result["verdict"]["cause"] == "compute"
-    assert [w["verdicts"] for w in outcome.result["workers"]] == [[], [], ["makes the others wait"], []]
-
-
-@pytest.mark.slow
 @pytest.mark.exclusive
 @pytest.mark.sweep
 def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:

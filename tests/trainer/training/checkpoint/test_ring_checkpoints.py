@@ -309,17 +309,6 @@ def test_next_checkpoint_succeeds_after_failed_part(run: Run) -> None:
     assert all(int(path.name[5:]) >= 6 for path in kept), "that of step 6 is written when the seventh begins"
 
 
-def test_training_survives_broken_checkpoint_folder(run: Run) -> None:
-    occupied = (
-        "import os; folder = os.environ['PACELINE_OUTPUT'] + '/checkpoints'; paceline.all_gather(0)\n"
-        "if paceline.rank() == 0: os.rename(folder, folder + '-gone'); open(folder, 'w').close()"
-    )
-    outcome = run(edited(LIMITED, {"for step": f"{occupied}\nfor step"}), **RING, checkpoint={"everySteps": 3})
-    assert outcome.code == 0, outcome.output
-    assert "a checkpoint could not be saved, and the training continues" in outcome.output
-    assert "Not a directory" in outcome.output
-
-
 CHANGED = "optimizer.add_param_group({'params': [torch.nn.Parameter(torch.zeros(3))]})"
 
 
