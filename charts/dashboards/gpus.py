@@ -10,7 +10,7 @@ WORKER_PODS = 'pod=~"$training-worker-.+"'
 def _by_worker(title: str, description: str, unit: str, metric: str, scale: str = "") -> Panel:
     """Return a graph of a DCGM metric, in which each line names the worker that has reported its GPU's UUID.
 
-    Older trainers, and workers at the levels below Detailed, report none. Their GPUs are found by the name of the pod.
+    Workers at the levels below Detailed report none. Their GPUs are found by the name of the pod.
     Without honorLabels, Prometheus renames that label to `exported_pod`, and `pod` is the exporter's own.
     """
     ranked = f"max by (UUID) ({metric}) * on (UUID) group_right () group by (UUID, worker) ({REPORTED})"

@@ -16,8 +16,7 @@ from tests.support.charts_chart import CHART, files, of_kind, render
 
 ROOT = CHART.parents[1]
 FOREIGN_ACCOUNT = r"(ghcr\.io|github\.com|githubusercontent\.com)/paceline"
-# These files keep the released image names working, or explain them.
-MAY_NAME_IT = ("images/build", "CHANGELOG.md", "tests")
+MAY_NAME_IT = ("CHANGELOG.md", "tests")
 LINKED = {"prometheusRule": {"enabled": True}, "dashboards": {"enabled": True}}
 
 
@@ -71,16 +70,14 @@ def test_links_start_with_the_docs_url(docs_url: str, prefix: str) -> None:
     assert ("monitoring.docsUrl is empty" in files(values)["paceline/templates/NOTES.txt"]) == (not docs_url)
 
 
-@pytest.mark.parametrize(
-    ("prefix", "tagged"), [("", ["localhost/paceline", "ghcr.io/paceline"]), ("r.test/team", ["r.test/team"])]
-)
-def test_build_keeps_the_released_names_as_local_tags(prefix: str, tagged: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize(("prefix", "tagged"), [("", "localhost/paceline"), ("r.test/team", "r.test/team")])
+def test_build_tags_the_images_with_the_prefix(prefix: str, tagged: str, tmp_path: Path) -> None:
     builder = tmp_path / "builder"
     builder.write_text('#!/bin/sh\necho "$@"\n')
     builder.chmod(0o755)
     environment = {"PATH": os.environ["PATH"], "BUILDER": str(builder), "IMAGE_PREFIX": prefix}
     built = subprocess.run([ROOT / "images/build"], env=environment, capture_output=True, text=True, check=True)
-    expected = [f"{each}/{name}:{__version__}" for name in ("operator", "runtime", "trainer") for each in tagged]
+    expected = [f"{tagged}/{name}:{__version__}" for name in ("operator", "runtime", "trainer")]
     assert re.findall(r" -t (\S+)", built.stdout) == expected
 
 

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import OWN_ONLY, SYSTEM, Trainings, images, kubectl
-from tests.releases import version_of
+from tests.cluster.conftest import OWN_ONLY, SYSTEM, Trainings, kubectl
 from tests.support.cluster_nodes import (
     CHECKPOINT_STEPS,
     PEER,
@@ -33,7 +32,6 @@ pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(1800), OWN_ONLY]
 Start = Callable[..., list[PlacedTraining]]
 BEFORE_EVICTION = 280  # Seconds after a fault. Kubernetes evicts no pod in the first 300.
 AFTER_EVICTION = 600
-RELEASE_0_4_0 = "2fecea2f"
 KINDS = ("command", "ring", "servers")
 ONE_WORKER = [Layout(kind, workers=(SAFE, VICTIM)) for kind in KINDS]
 LOSSES = {
@@ -214,14 +212,3 @@ def test_brief_outage_of_a_nodes_network_restarts_nothing(start: Start) -> None:
     time.sleep(15)
     check_steps_continue([job], until=inject("node", "heal", VICTIM) + 30)
     assert (job.recreated(), job.status()["failures"]) == (set(), [])
-
-
-@pytest.mark.sweep
-def test_released_trainer_recovers_from_a_power_loss(start: Start) -> None:
-    prefix = f"localhost/paceline-{RELEASE_0_4_0}"
-    images("release", RELEASE_0_4_0, prefix, "trainer")
-    image = f"{prefix}/trainer:{version_of(RELEASE_0_4_0)}"
-    command, ring = start(*(Layout(kind, workers=(SAFE, VICTIM), image=image) for kind in ("command", "ring")))
-    fault = inject("node", "power-off", VICTIM)
-    wait_for_recovery([ring], fault)
-    wait_for_recovery([command], fault, AFTER_EVICTION)  # As under its own operator, it may wait for the eviction.

@@ -183,22 +183,6 @@ def test_unsupported_image_fails_without_a_restart(trainings: Trainings, stock, 
 
 
 @pytest.mark.sweep
-def test_status_says_that_a_released_trainer_is_too_old_for_a_new_field(trainings: Trainings) -> None:
-    images("release", "610d7481", "localhost/paceline-610d7481", "trainer")
-    manifest = under_command("old", DDP, "--steps 5")
-    container_of(manifest)["image"] = "localhost/paceline-610d7481/trainer:0.3.0"
-    manifest["spec"]["injectPaceline"] = "Never"
-    trainings.apply(manifest)
-    status = trainings.wait("old")
-    assert (status["reason"], status["restarts"]) == ("UnsupportedImage", 0), status["message"]
-    assert "the Paceline in the image is too old for spec.workers.launcher" in status["message"]
-
-    manifest["metadata"]["name"] = "upgraded"
-    del manifest["spec"]["injectPaceline"]
-    assert succeeded(trainings, manifest)[0]["step"] == 5
-
-
-@pytest.mark.sweep
 @pytest.mark.exclusive
 def test_training_waits_until_the_runtime_image_is_corrected(trainings: Trainings) -> None:
     trainings.kubectl("patch", "serviceaccount", "default", "-p", '{"imagePullSecrets": [{"name": "of-team"}]}')

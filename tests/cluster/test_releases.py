@@ -1,4 +1,4 @@
-"""The released chart and trainer keep working with today's operator."""
+"""The last release's chart and trainer keep working with today's operator, and an earlier trainer is refused."""
 
 import subprocess
 from collections.abc import Iterator
@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import paceline
+from paceline_core.lifecycle import oldest_release
 from tests.cluster.conftest import (
     CHART,
     OWN_ONLY,
@@ -30,10 +31,10 @@ from tests.cluster.conftest import (
     wait_for,
 )
 from tests.releases import RELEASES, version_of
-from tests.support.cluster_checkpoints import NAME, as_ring, saved
+from tests.support.cluster_checkpoints import NAME, saved
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), OWN_ONLY]
-OLDEST = "a51ea20"  # The first release with checkpoints.
+TOO_OLD = "115dff21"  # 0.5.0
 NEWEST = RELEASES[-1]
 DEFAULT_PREFIX = "localhost/paceline"
 # Worker 0 slows the training to a step every two seconds, until the test creates /tmp/finish in its pod.
@@ -68,14 +69,6 @@ torch.distributed.destroy_process_group()
 
 
 @pytest.fixture
-def oldest_trainer(cluster: None, tmp_path: Path) -> str:
-    """Build the oldest trainer image, and return its name."""
-    prefix = f"{DEFAULT_PREFIX}-{OLDEST}"
-    once(tmp_path, OLDEST, lambda: images("release", OLDEST, prefix, "trainer"))
-    return f"{prefix}/trainer:{version_of(OLDEST)}"
-
-
-@pytest.fixture
 def released_chart(cluster: None, tmp_path: Path) -> Iterator[None]:
     """Replace the installation, including its CRD, with the newest release under its default image names."""
     images("release", NEWEST, DEFAULT_PREFIX, "operator", "trainer")
@@ -93,7 +86,6 @@ def released_chart(cluster: None, tmp_path: Path) -> Iterator[None]:
 def released_training(image: str) -> dict[str, Any]:
     """Return a training with checkpoints whose servers and workers all run this image."""
     manifest = example(NAME)
-    del manifest["spec"]["runPolicy"]["stallTimeoutSeconds"]  # No release has this field.
     manifest["spec"]["workers"]["replicas"] = 2
     manifest["spec"]["checkpoint"]["everySteps"] = 2
     container_of(manifest).update(image=image, command=["python", "-c", SCRIPT])
@@ -150,16 +142,6 @@ def replace_a_worker_and_finish(trainings: Trainings, image: str) -> None:
     assert {name for name, uid in pod_uids(trainings).items() if uid != before[name]} == {f"{NAME}-worker-1"}
 
 
-@pytest.mark.sweep  # The upgrade test also replaces a released trainer's worker under this operator.
-@pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
-def test_released_trainer_runs_under_this_operator(trainings: Trainings, oldest_trainer: str, ring: bool) -> None:
-    manifest = released_training(oldest_trainer)
-    with checkpoint_volume(trainings):
-        trainings.apply(as_ring(manifest) if ring else manifest)
-        wait_for_a_new_checkpoint(trainings)
-        replace_a_worker_and_finish(trainings, oldest_trainer)
-
-
 @pytest.mark.exclusive
 @pytest.mark.scalable  # The sweep builds the release's images from its own Dockerfiles.
 def test_training_survives_upgrade_from_the_released_chart(released_chart: None) -> None:
@@ -212,6 +194,15 @@ def test_released_command_job_starts_under_this_operator(trainings: Trainings, t
     wait_for_a_new_step(trainings, "command")
     runtimes = [f"{DEFAULT_PREFIX}/runtime:{paceline.__version__}"] if inject == "Auto" else []
     fail_once_and_finish(trainings, "command", runtimes)
+
+
+def test_image_before_the_oldest_supported_release_is_refused(trainings: Trainings) -> None:
+    prefix = f"{DEFAULT_PREFIX}-{TOO_OLD}"
+    images("release", TOO_OLD, prefix, "trainer")
+    trainings.apply(in_image(training("old", ["python", "-c", SCRIPT]), f"{prefix}/trainer:{version_of(TOO_OLD)}"))
+    status = trainings.wait("old")
+    assert (status["reason"], status["restarts"]) == ("UnsupportedImage", 0), status["message"]
+    assert oldest_release.OLD_IMAGE in status["message"]
 
 
 @pytest.mark.exclusive

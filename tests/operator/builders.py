@@ -97,10 +97,10 @@ class Scene:
             self.change(name, phase="Succeeded", ready=False, end=ContainerExit(0), finished=self.now, noticed=self.now)
         return self
 
-    def link(self, *names: str, revision: int = 0) -> "Scene":
+    def link(self, *names: str) -> "Scene":
         """Let the entrypoints of these pods, or of all, report that their processes run."""
         for pod in map(self.pods.__getitem__, names or self.pods):
-            self.reports[pod.uid] = Received(Report(attempt=pod.attempt, revision=revision), self.now)
+            self.reports[pod.uid] = Received(Report(attempt=pod.attempt), self.now)
         return self
 
     def exits(self, name: str, code: int, details: dict[str, Any] | None = None) -> "Scene":

@@ -190,7 +190,7 @@ def test_avoided_nodes_are_added_to_the_templates_affinity() -> None:
 
 
 def test_operator_only_fields_are_not_sent_to_the_trainer() -> None:
-    raw = a_spec(checkpoint=CHECKPOINT, runPolicy={"maxAvoidedNodes": 1, "protectFromAutoscalers": False})
+    raw = a_spec(checkpoint=CHECKPOINT)
     raw["workers"]["replaceStragglers"] = {"afterSeconds": 60}
     subjects = (a_subject(raw), a_subject(a_spec(checkpoint=CHECKPOINT)))
     sent, plain = (json.loads(environment(built_pod(s, Role.WORKER, 0, 0, 0))["PACELINE_SPEC"]) for s in subjects)

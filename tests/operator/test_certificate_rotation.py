@@ -167,11 +167,11 @@ def test_failed_secret_update_is_retried_and_warns_once() -> None:
         api.broken = False
         assert await scene.at(60.2) == (2, 0), "not before it is time to try again"
         assert await scene.at(60.3) == (2, 1)
-        scene.secret["immutable"] = True
+        scene.secret["metadata"]["ownerReferences"] = []
         for day in (125, 126, 127):
             assert await scene.at(day) == (2, 1)
         (message,) = (m for _, reason, m in api.events if reason == "CertificatesNotRenewed")
-        assert "an earlier operator version created it" in message
+        assert "is missing or has another owner" in message
         assert not any(key in str(api.events) for name, key in scene.secret["data"].items() if "key" in name)
 
     run(test)

@@ -50,9 +50,6 @@ def servers_with(volume: dict[str, Any]) -> dict[str, Any]:
         pytest.param([report(50, 1, error=FULL), report(150, 1)], "False", 1, id="recovers"),
         pytest.param([report(50, 0), report(150, 1), report(200, 1)], "False", 1, id="recovers between polls"),
         pytest.param([report(50, 1, error=FULL), report(50, 0)], "False", 1, id="new attempt"),
-        pytest.param([report(None, 1)], "True", 1, id="older trainer, first save fails"),
-        pytest.param([report(50, 0), report(50, 1), report(50, 1)], "True", 1, id="older trainer fails"),
-        pytest.param([report(50, 0), report(50, 1), report(150, 1)], "False", 1, id="older trainer recovers"),
     ],
 )
 def test_failed_saves_set_condition_and_emit_one_event(

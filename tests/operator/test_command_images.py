@@ -17,7 +17,6 @@ from tests.operator.test_images import NO_MODULE, NO_PYTHON, RUNTIME, decided
 OWN = replace(RUNTIME, python=OWN_PYTHON)
 OPTIONAL = replace(OWN, is_optional=True)
 NOT_PULLED = {"phase": "Pending", "trouble": Trouble("ErrImagePull", "not found")}
-NO_OWN_PYTHON = f'OCI runtime create failed: exec: "{OWN_PYTHON}": stat {OWN_PYTHON}: no such file or directory'
 
 
 def command_spec(**fields):
@@ -45,7 +44,7 @@ def test_new_training_gets_the_copy_from_the_start(policy, runtime, expected):
     assert (scene.state.injection, scene.state.result) == (expected, None)
 
 
-def test_training_that_an_earlier_release_started_keeps_its_pods():
+def test_training_that_started_without_the_copy_keeps_its_pods():
     decision, _ = decided(started(None))
     assert (decision.state.injection, decision.delete) == (None, ())
 
@@ -55,9 +54,8 @@ def test_training_that_an_earlier_release_started_keeps_its_pods():
     [
         lambda scene: scene.change("coordinator-0", **NOT_PULLED),
         lambda scene: scene.fail("worker-0", 255, message="exec /bin/sh: exec format error", container="paceline-runtime"),
-        lambda scene: scene.fail("worker-0", 128, message=NO_OWN_PYTHON, reason="StartError"),
     ],
-    ids=["not pushed", "another architecture", "of release 0.4.0"],
+    ids=["not pushed", "another architecture"],
 )  # fmt: skip
 def test_pods_try_their_images_paceline_if_the_runtime_image_is_unusable(spoil):
     scene = spoil(started(OPTIONAL))
@@ -72,11 +70,6 @@ def test_image_without_paceline_then_waits_for_the_runtime_image(message):
     decision, written = decided(started(OWN).change("coordinator-0", **NOT_PULLED))
     assert decision.state.injection == OWN
     assert f"runtime image {RUNTIME.image} cannot be pulled" in written["message"]
-
-
-def test_runtime_image_without_its_own_python_uses_the_images():
-    scene = started(OWN).fail("worker-0", 128, message=NO_OWN_PYTHON, reason="StartError")
-    assert decided(scene)[0].state.injection == RUNTIME
 
 
 def test_workers_own_image_that_cannot_be_pulled_changes_nothing():

@@ -66,12 +66,6 @@ def test_template_keeps_its_own_port_and_variables():
     assert (variables["MASTER_PORT"], variables["RANK"], variables["PET_NODE_RANK"]) == ("1234", "9", "1")
 
 
-def test_older_trainers_never_see_the_default_launcher():
-    raw = a_spec(strategy="AllReduce")
-    raw["workers"]["launcher"] = "Paceline"
-    assert "launcher" not in environment(built_pod(a_subject(raw), Role.WORKER, 0, 0, 0))["PACELINE_SPEC"]
-
-
 @pytest.mark.parametrize("details", [{}, {"kind": "OSError", "message": "no space", "victim": False}])
 def test_failed_coordinator_is_replaced_without_counting(details):
     scene = Scene(command_spec(runPolicy={"backoffLimit": 0})).running()
@@ -173,4 +167,4 @@ def test_topology_may_be_left_out_only_for_a_command():
     assert list(map(str, validation.problems(resource))) == ["spec.topology: is required but missing"]
     raw["workers"]["launcher"] = "Command"
     pod = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)
-    assert '"topology":"AllReduce"' in environment(pod)["PACELINE_SPEC"]  # An older trainer requires it.
+    assert '"topology":"AllReduce"' in environment(pod)["PACELINE_SPEC"]

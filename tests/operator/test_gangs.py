@@ -83,11 +83,6 @@ def test_template_scheduler_name_overrides_gang_default():
     )
 
 
-def test_gang_settings_are_not_sent_to_pods():
-    """Older trainers reject the field."""
-    assert "gang" not in str(built_pod(a_subject(a_spec(gang={"scheduler": "KAI"})), Role.WORKER, 0, 0, 0))
-
-
 def test_queue_is_rejected_for_scheduler_without_queues():
     with pytest.raises(ValueError, match="`queue` applies only to Volcano and KAI"):
         TrainingSpec.model_validate(a_spec(gang={"scheduler": "Coscheduling", "queue": "a"}))

@@ -30,7 +30,7 @@ def test_unhealthy_condition_follows_the_reports_and_stays_after_they_end() -> N
     assert unhealthy(status_of(scene, progress_of(), warned)) == []
 
 
-def test_older_trainers_report_sets_the_unhealthy_condition() -> None:
+def test_non_finite_loss_and_weights_set_the_unhealthy_condition() -> None:
     progress = progress_of(loss_not_finite=LossNotFinite(worker=1, step=7, value="nan"), weights_not_finite="fc.bias")
     message = "worker-1: loss is nan at step 7; the weights are not finite: fc.bias"
     assert unhealthy(status_of(Scene().running(), progress)) == [("LossNotFinite", message)]

@@ -29,7 +29,8 @@ NO_MODULE = "/usr/bin/python: Error while finding module specification for 'pace
 NO_PYTHON = 'failed to create containerd task: OCI runtime create failed: unable to start container process: exec: "python": executable file not found in $PATH: unknown'
 CRUN_NO_PYTHON = "container create failed: executable file `python` not found in $PATH: No such file or directory"
 LOADER_WARNING = "ERROR: ld.so: object '/lib/libnccl.so' from LD_PRELOAD cannot be preloaded: ignored.\n"
-UNKNOWN_FIELD = "LaunchError: the PACELINE_* variables are invalid: 1 validation error for TrainingSpec\nworkers.launcher\n  Extra inputs are not permitted [type=extra_forbidden, input_value='Command', input_type=str]"
+UNKNOWN_FIELD = "LaunchError: the PACELINE_* variables are invalid: 1 validation error for TrainingSpec\nrunPolicy.keepProgress\n  Extra inputs are not permitted [type=extra_forbidden, input_value=False, input_type=bool]"
+TOO_OLD = "LaunchError: the Paceline in the image is too old for spec.runPolicy.keepProgress; set `spec.injectPaceline: Always`"
 
 
 def decided(scene: Scene, runtime: Injection | None = RUNTIME) -> tuple[Decision, dict]:
@@ -105,7 +106,8 @@ REFUSALS = {
     "runtime's architecture": (lambda: injected().fail("ps-0", 255, message="exec /usr/bin/cp: exec format error\n", container="paceline-runtime"), "Paceline's runtime image is for another architecture"),
     "root": (lambda: Scene().running().change("ps-0", phase="Pending", trouble=ROOT), "add `securityContext: {runAsUser: 1000}`"),
     "never": (lambda: Scene(a_spec(injectPaceline="Never")).running().fail("ps-0", message=NO_MODULE), "does not have Paceline; remove `injectPaceline: Never`"),
-    "released trainer": (lambda: Scene().running().fail("ps-0", message=UNKNOWN_FIELD), "too old for spec.workers.launcher; set `spec.injectPaceline: Always`"),
+    "release 0.3.0": (lambda: Scene().running().fail("ps-0", message=UNKNOWN_FIELD), "is older than 0.6.0; rebuild the image"),
+    "release 0.5.0 after a restart": (lambda: Scene(joined=True).running().fail("ps-0", message=TOO_OLD), "is older than 0.6.0; rebuild the image"),
 }  # fmt: skip
 
 
@@ -120,6 +122,9 @@ def test_unsupported_image_fails_at_once(name: str) -> None:
 def test_trainer_names_a_field_of_a_later_release_and_the_operator_repeats_it() -> None:
     (container,) = PodBuilder(a_subject(), Role.SERVER, 0).pod(0)["spec"]["containers"]
     variables = {each["name"]: each.get("value", "") for each in container["env"]}
+    assert (
+        json.loads(variables["PACELINE_SPEC"])["runPolicy"]["keepProgress"] is False
+    )  # Releases up to 0.5.0 reject it.
     variables["PACELINE_SPEC"] = json.dumps(json.loads(variables["PACELINE_SPEC"]) | {"gradients": {"later": 1}})
     with pytest.raises(LaunchError, match=r"too old for spec\.gradients\.later; set") as raised:
         ProcessSettings.from_environment(variables)
@@ -165,7 +170,8 @@ def test_injected_pod_runs_the_copy_and_keeps_the_field_from_the_trainer(role: R
     (init,) = pod["spec"]["initContainers"]
     program = ["python", "train.py"] if role is Role.WORKER else ["python3", START, "paceline.server"]
     assert main["command"] == ["python3", START, "paceline.entrypoint", *program]
-    assert main["env"] == plain["spec"]["containers"][0]["env"]
+    changed = [each["name"] for each in main["env"] if each not in plain["spec"]["containers"][0]["env"]]
+    assert changed == ["PACELINE_TERMINATION_BYTES"], "the init container takes its share"
     assert "injectPaceline" not in json.dumps(main["env"])
     assert init["resources"] == ({"limits": {"cpu": "1999m"}} if role is Role.WORKER else main["resources"])
     assert pod["spec"]["imagePullSecrets"] == [{"name": "own"}, {"name": "registry"}]

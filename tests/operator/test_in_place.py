@@ -107,7 +107,7 @@ def test_each_crash_of_a_kept_pod_counts_once_and_strikes_its_node() -> None:
         lambda scene: scene.change("worker-2", phase="Pending"),
         lambda scene: scene.succeed("worker-2"),
     ],
-    ids=["older image", "avoided node", "unreachable", "pending", "finished"],
+    ids=["no link", "avoided node", "unreachable", "pending", "finished"],
 )
 def test_unfit_pod_is_recreated_and_the_others_stay(change: Any) -> None:
     scene = linked().exits("worker-1", 1)
@@ -271,4 +271,3 @@ def test_pod_that_a_restart_would_break_takes_no_orders(
     order = Order.parse(pod["metadata"]["annotations"].get(labels.ORDER, ""))
     assert order == (Order(action=Action.START, attempt=2) if takes_orders else None)
     assert (contract.FOLDER in variables(pod)) == takes_orders
-    assert "restartStrategy" not in variables(pod)["PACELINE_SPEC"], "an older trainer would reject it"

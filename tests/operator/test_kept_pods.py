@@ -66,4 +66,3 @@ def test_pods_that_a_restart_recreates_can_be_kept_too() -> None:
     pod = built_pod(subject, Role.WORKER, 0, 0, 0)
     assert labels.ORDER in pod["metadata"]["annotations"]
     assert in_place.KEEPS_FAILED in environment(pod)
-    assert "keepFailed" not in environment(pod)["PACELINE_SPEC"]  # An older trainer would reject it.

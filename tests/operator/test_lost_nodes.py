@@ -112,7 +112,7 @@ HARMLESS = {
     "its own toleration": lambda: Nodes("Command").lose("c").having(tolerating=frozenset({Role.WORKER})),
     "a policy forbids probes": lambda: Nodes("Command").probed(lambda *_: True, 600),
     "a pod that never answered": lambda: Nodes("Command").lose("c").having(was_linked=frozenset()),
-    "an older image, before Kubernetes agrees": lambda: Nodes("Command").unlink("c"),
+    "a pod without a link, before Kubernetes agrees": lambda: Nodes("Command").unlink("c"),
 }
 
 
@@ -123,7 +123,7 @@ def test_training_is_left_alone(name: str) -> None:
     assert (scene.state.failures, decision.kill, decision.delete, decision.stop) == ((), (), (), ())
 
 
-def test_older_image_is_given_up_once_kubernetes_agrees() -> None:
+def test_pod_without_a_link_is_given_up_once_kubernetes_agrees() -> None:
     scene = Nodes("Command").unlink("c").not_ready("c")
     assert names(settle(scene).kill) == ["worker-1"]
 

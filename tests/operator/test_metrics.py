@@ -101,7 +101,9 @@ def test_restarted_operator_exports_the_same_series() -> None:
         assert value(old.metrics, TRAINING + restarts[0], **OF, **restarts[1]) == 1
         assert api.pods == {}, "it waits before it restarts"
         api.age(10)
-        await running(api, old, step=5)
+        await running(
+            api, old, step=5, progress={"origin": "StartedOver", "resumed_from": 0, "step": 5, "seconds": 0.1}
+        )
         await finished(api, old)
         await new.reconcile()
         assert of_trainings(new) == of_trainings(old)

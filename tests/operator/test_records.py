@@ -63,7 +63,6 @@ def test_location_of_the_record(spec, defaults, location):
         location
     ] * 2
     variables = environment(PodBuilder(subject, Role.WORKER, 0).pod(0))
-    assert "record" not in variables["PACELINE_SPEC"], "an older trainer would reject the field"
     assert "$(" not in variables.get("PACELINE_RECORD", "")
 
 
@@ -110,9 +109,9 @@ def test_witnesses_get_the_events_and_the_status_shows_a_delay(monkeypatch, stra
         names = {pod["metadata"]["uid"]: name.removeprefix(f"{KEY.name}-") for name, pod in api.pods.items()}
         assert in_place.ADDRESS in environment(api.pods["digits-worker-0"])
 
-        def report(name, **state):  # worker-1 has an older trainer, which writes no record.
+        def report(name, **state):  # worker-1 writes no record.
             record = None if name == "worker-1" else RecordState(**state)
-            writers[name].write(Report(attempt=0, record=record).to_text().encode() + b"\n")
+            writers[name].write(Report(attempt=0, record=record, takes_events=bool(record)).to_text().encode() + b"\n")
 
         async def handle(reader, writer):
             name = names[(await reader.readline()).decode().strip()]

@@ -110,9 +110,3 @@ def test_named_exit_code_of_a_deleted_pod_is_retried() -> None:
     scene.pods["worker-0"] = replace(scene.pods["worker-0"], terminating=scene.now + 30, taken=scene.now - 1)
     settle(scene)
     assert (scene.state.result, scene.state.restarts) == (None, 0)
-
-
-def test_processes_do_not_get_the_settings_that_older_trainers_reject() -> None:
-    raw = a_spec(runPolicy={"failOnExitCodes": [42], "noProgressSeconds": 5}, observability={"metricsPort": 9200})
-    sent = [Scene(each).spec.without_templates().model_dump_json(exclude_defaults=True) for each in (raw, a_spec())]
-    assert sent[0] == sent[1]

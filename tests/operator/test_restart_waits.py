@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline_core.failures.repetition import Repetition
-from paceline_core.lifecycle.in_place import REVISION, Action, Order
+from paceline_core.lifecycle.in_place import Action, Order
 from paceline_core.lifecycle.launch import Role
 from paceline_operator import apply
 from paceline_operator.decisions.decide import decide
@@ -26,8 +26,8 @@ def command_spec():
     return raw
 
 
-def command(revision=REVISION):
-    return Scene(command_spec(), joined=True).running().link(revision=revision)
+def command():
+    return Scene(command_spec(), joined=True).running().link()
 
 
 def orders(scene, decision):
@@ -63,11 +63,10 @@ def test_survivor_of_a_drain_is_not_told_that_its_peer_is_gone():
     assert not orders(scene, settle(scene))["worker-0"].has_lost_peer
 
 
-@pytest.mark.parametrize(("revision", "created"), [(REVISION, ((Role.WORKER, 1),)), (0, ())], ids=["current", "older"])
-def test_replacement_is_created_while_survivors_stop_if_it_will_wait(revision, created):
-    scene = command(revision)
+def test_replacement_is_created_while_survivors_stop():
+    scene = command()
     del scene.pods["worker-1"]
-    assert (settle(scene).create, scene.state.attempt) == (created, 0)
+    assert (settle(scene).create, scene.state.attempt) == (((Role.WORKER, 1),), 0)
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Running", "Failed"])

@@ -89,7 +89,7 @@ def test_workers_of_a_failed_training_are_stopped_instead_of_deleted(policy):
         (Outcome.NOT_FETCHED, ("False", "NotFetched")),
         (Outcome.TOO_LARGE, ("False", "TooLarge")),
         (Outcome.POSSIBLY_INCOMPLETE, ("Unknown", "PossiblyIncomplete")),
-        (None, ("Unknown", "NotConfirmed")),  # An older trainer image.
+        (None, ("Unknown", "NotConfirmed")),
     ],
 )
 def test_condition_outlives_the_pod_that_reported_it(outcome, expected):

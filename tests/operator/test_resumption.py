@@ -85,7 +85,7 @@ def test_status_keeps_the_latest_reported_checkpoint() -> None:
     }
     scene.state = replace(scene.state, attempt=1)
     assert status_of(scene, None, first)["checkpoint"] == first["checkpoint"], "in a new attempt too"
-    assert status_of(scene, SLOW, first)["checkpoint"] == first["checkpoint"], "an answer of an older trainer"
+    assert status_of(scene, SLOW, first)["checkpoint"] == first["checkpoint"], "an answer without it"
     none = status_of(scene, replace(SLOW, checkpoint=CheckpointStatus(failed=1)), first)
     assert none["checkpoint"] == {"failedSaves": 1}
     assert "checkpoint" not in status_of(Scene().running(), replace(SLOW, checkpoint=SAVED)), "it saves none"

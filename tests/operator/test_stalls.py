@@ -1,4 +1,4 @@
-"""A stall appears in the status and in one event, and an older trainer reports none."""
+"""A stall appears in the status and in one event."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,49 +1,48 @@
-"""A termination message that the kubelet truncated still identifies the failure and never yields a wrong value."""
-
-import json
-from pathlib import Path
+"""A termination message fits its container's share of the pod's 12 KiB, so the operator reads it whole."""
 
 import pytest
 
 from paceline.diagnosis.probe import failure
-from paceline_core.errors import PeerLost, UsageError
+from paceline_core.errors import PeerLost
+from paceline_core.lifecycle.launch import Role
 from paceline_operator.inputs.termination_message import details
+from paceline_operator.objects.pods import PodBuilder
+from tests.operator.builders import a_spec, a_subject
 
-SHARE = 12 * 1024 // 24  # bytes for each of 24 containers
 LONG = 'a "quoted", {braced} \\ \N{SNOWMAN}\n' * 200
 
 
-@pytest.mark.parametrize(
-    ("error", "victim"),
-    [(PeerLost(LONG), True), (RuntimeError(f"gloo: timed out {LONG}"), True), (UsageError(LONG), False)],
-    ids=["peer", "gloo", "usage"],
-)
-def test_truncated_failure_keeps_its_key_fields(error: Exception, victim: bool, tmp_path: Path) -> None:
-    failure.write(error, str(tmp_path / "log"), {"checkpoint": {"step": 120, "failed": 0}})
-    for length in range(SHARE, SHARE + 50):
-        fields = details((tmp_path / "log").read_text()[:length])
-        assert (fields["kind"], fields["victim"], fields["checkpoint"]["step"]) == (type(error).__name__, victim, 120)
-        assert str(error).startswith(fields["message"])
-        assert len(fields["message"]) > 100
+@pytest.fixture(params=[0, 2, 20])
+def kept(request, monkeypatch, tmp_path):
+    """Return a function that reads the message in a pod with this many sidecars, and three from webhooks."""
+    raw = a_spec()
+    sidecars = [{"name": f"sidecar-{number}", "image": "sidecar"} for number in range(request.param)]
+    raw["workers"]["template"]["spec"]["containers"] += sidecars
+    containers = PodBuilder(a_subject(raw), Role.WORKER, 0).pod(0)["spec"]["containers"]
+    variables = {each["name"]: each.get("value") for each in containers[0]["env"]}
+    monkeypatch.setenv(failure.KEPT_BYTES_VARIABLE, variables[failure.KEPT_BYTES_VARIABLE])
+    return lambda: details((tmp_path / "log").read_text()[: 12 * 1024 // (len(containers) + 3)])
 
 
-@pytest.mark.parametrize(("kind", "victim"), [("PeerLost", True), ("Unreachable", True), ("ValueError", False)])
-def test_old_trainers_victim_flag_is_inferred_from_kind(kind: str, victim: bool) -> None:
-    text = json.dumps({"kind": kind, "message": "why", "traceback": LONG, "victim": victim})
-    for cut in (text[:SHARE], text[: text.index("traceback") + 3], text[:-3]):
-        fields = details(cut)
-        assert (fields["kind"], fields["message"], fields["victim"]) == (kind, "why", victim)
+def test_failure_keeps_its_key_fields(kept, tmp_path):
+    failure.write(PeerLost(LONG), tmp_path / "log", {"checkpoint": {"step": 120}, "progress": {"saves": LONG}})
+    fields = kept()
+    assert (fields["kind"], fields["victim"], fields["checkpoint"]["step"]) == ("PeerLost", True, 120)
+    assert fields["message"].startswith(LONG[:100])
 
 
-def test_truncated_summary_keeps_only_complete_fields(tmp_path: Path) -> None:
-    summary = {"step": 1234, "reported": {"a": 1.25, "b": 2.5}, "verdict": {"worker": 12, "cost": 0.5}, "done": "0-15"}
-    failure.write_summary(summary, str(tmp_path / "log"))
-    text = (tmp_path / "log").read_text()
-    for length in range(len(text)):
-        assert details(text[:length]).get("summary", {}).items() <= summary.items()
-    assert details(text[:-8])["summary"].keys() == summary.keys() - {"reported"}
+def test_summary_keeps_its_short_fields_and_the_outcome_of_the_results(kept, tmp_path):
+    summary = {"step": 1234, "done": "0-15", "reported": {"a": 1.25}}
+    failure.write_summary(summary | {"health": [LONG], "findings": [LONG]}, tmp_path / "log")
+    failure.write_results("Saved", tmp_path / "log")
+    assert kept() == {"results": "Saved", "summary": summary | {"findings": []}}
+
+
+def test_last_progress_keeps_its_short_fields(kept, tmp_path):
+    failure.write_unless_failed({"step": 7, "progress": LONG}, tmp_path / "log")
+    assert kept() == {"step": 7}
 
 
 @pytest.mark.parametrize("text", ["", "Traceback", "[1]", '{"loss": 1, "a', '{"kind": ' + "[" * 100_000], ids=range(5))
-def test_unrecognized_message_has_no_details(text: str) -> None:
+def test_unrecognized_message_has_no_details(text):
     assert details(text) == {}

@@ -13,7 +13,7 @@ from paceline_core.status import Verdict
 from paceline_operator.inputs import training_answer
 from paceline_operator.inputs.training_answer import SlowWorker, TrainingProgress
 from tests.operator.builders import Scene
-from tests.support.operator_status import STRAGGLER, condition, status_of, time_spent
+from tests.support.operator_status import STRAGGLER, condition, status_of
 from tests.support.operator_training_answer import FOUND, progress_of
 
 AT = 1_764_000_000.0
@@ -25,10 +25,10 @@ def a_response(**worker: Any) -> dict[str, Any]:
     return {"workers": [given | worker], "version": 3, "verdict": None, "missing": []}
 
 
-def test_status_from_an_older_trainer_is_parsed() -> None:
+def test_status_with_only_the_essential_fields_is_parsed() -> None:
     progress = progress_of(a_response() | {"verdict": {"worker": 1, "lag_share": 0.9, "lag_seconds": 0.03}}, AT)
     assert progress == TrainingProgress(3, 9, 0.5, {"a": 1.0}, STRAGGLER, None, None, True)
-    assert progress.time_spent == time_spent(None, 3, AT)
+    assert (progress.time_spent.seconds, progress.time_spent.progress.origin) == (None, "Unknown")
 
 
 def a_finding(cause, workers, **more):
@@ -112,7 +112,7 @@ def test_straggling_condition_quotes_the_finding():
 def test_straggler_and_goodput_are_parsed() -> None:
     progress = progress_of(a_response() | {"verdict": FOUND, "goodput": GOODPUT}, AT)
     assert progress.straggler == Verdict(1, 0.9, 0.03, 0.05, 0.4, FindingCause.DATA, 9.0)
-    assert progress.time_spent == time_spent({"productive": 5.0, "straggler": 1.0}, 3, AT), (
+    assert progress.time_spent.seconds == {"productive": 5.0, "straggler": 1.0}, (
         "what was before, the operator sees itself"
     )
 

@@ -303,7 +303,7 @@ def run_id() -> str:
     """
     from paceline_core.lifecycle.launch import RUN_ID
 
-    return os.environ.get(RUN_ID) or _fallback_run_id()
+    return os.environ.get(RUN_ID) or _standalone_run_id()
 
 
 def replaying() -> bool:
@@ -557,14 +557,8 @@ def _data_parallel() -> DataParallel:
 
 
 @cache
-def _fallback_run_id() -> str:
-    launch = _launch()
-    if launch is None:
-        return os.urandom(16).hex()
-    from paceline.base.terminal import script_warnings
-
-    script_warnings.warn("the operator sets no run ID, so paceline.run_id() changes in a restart; upgrade the operator")
-    return launch.training_id
+def _standalone_run_id() -> str:
+    return os.urandom(16).hex()
 
 
 @cache

@@ -8,7 +8,6 @@ import resource
 import signal
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -71,9 +70,8 @@ def _collect_measurements(launch: ProcessSettings) -> int:
     coordinator = CommandCoordinator(launch)
     final = coordinator.run()
     if not coordinator.has_succeeded:
-        if final.progress is not None and launch.termination_log:  # A summary would be taken for the training's end.
-            with suppress(OSError):
-                Path(launch.termination_log).write_bytes(msgspec.json.encode({"progress": final.progress}))
+        if final.progress is not None:  # A summary would be taken for the training's end.
+            failure.write_unless_failed({"progress": msgspec.to_builtins(final.progress)}, launch.termination_log)
         return SIGTERM_EXIT_CODE
     _write_summary(status.summary(final), launch.termination_log)
     return 0

@@ -520,7 +520,7 @@ class TrainingSpec(Strict):
     def without_templates(self) -> Self:
         """Return the spec that processes receive, with pod templates reduced to a worker's program and GPU limits.
 
-        Fields that only the operator reads are reset, because an older trainer rejects those that it does not know.
+        The sections that only the operator reads are left out too.
         """
         server = {
             name: settings.model_copy(update={"template": None}) for name, settings in self._members() if settings
@@ -528,10 +528,9 @@ class TrainingSpec(Strict):
         workers = self.workers.model_copy(
             update={"template": training_part(self.workers.template), "replace_stragglers": None}
         )
-        run_policy = self.run_policy.for_processes()
         unused = {"gang": None, "results": None, "record": None, "inject_paceline": InjectPaceline.AUTO}
         observability = self.observability.model_copy(update={"metrics_port": METRICS_PORT})
-        reduced = {"workers": workers, "run_policy": run_policy, "observability": observability}
+        reduced = {"workers": workers, "observability": observability}
         return self.model_copy(update={**server, **reduced, **unused})
 
     def _members(self) -> tuple[tuple[str, ParameterServer | AllReduce | None], ...]:

@@ -227,7 +227,7 @@ class Lenient(Struct, kw_only=True):
 class Document(Lenient, kw_only=True):
     """The fields that /status and the final summary share."""
 
-    progress: AttemptProgress | None = None  # From the first step on. Older trainers do not report it.
+    progress: AttemptProgress | None = None  # From the first step on.
     verdict: Verdict | None = None
     goodput: GoodputStatus | None = None
     checkpoint: CheckpointStatus | None = None
@@ -265,7 +265,7 @@ class Status(Document):
     strategy: str = ""
     level: str | None = None
     version: Count = 0
-    applied_updates: Count | None = None  # Older trainers do not report it.
+    applied_updates: Count | None = None  # The run folders of earlier releases lack it.
     skipped_updates: Count = 0
     updates_a_second: float | None = None  # The current rate.
     finished: bool = False

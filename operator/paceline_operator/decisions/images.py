@@ -13,11 +13,11 @@ runtime image, do the pods run as if their image had Paceline.
 import re
 from dataclasses import replace
 
+from paceline_core.lifecycle import oldest_release
 from paceline_core.lifecycle.injection import (
     CODE_CONTAINER,
     FALLBACK_PYTHON,
     NAME,
-    NO_OWN_PYTHON,
     NO_PACELINE,
     NO_PYTHON,
     OWN_PYTHON,
@@ -26,7 +26,7 @@ from paceline_core.lifecycle.injection import (
     ROOT_REFUSED,
     InjectPaceline,
 )
-from paceline_core.lifecycle.launch import TOO_OLD, Role, too_old_for
+from paceline_core.lifecycle.launch import TOO_OLD, Role
 from paceline_core.manifest.role_templates import coordinator_runs_runtime
 from paceline_operator.decisions import slow_starts
 from paceline_operator.decisions.decision import Decision, clear, finish
@@ -44,10 +44,6 @@ OTHER_ARCHITECTURE = re.compile(r"\A.*exec format error\s*\Z", re.IGNORECASE)
 ROOT_ADVICE = (
     "add `securityContext: {runAsUser: 1000}`, or `{runAsUser: 0}` to allow root, to the `spec` of that pod's "
     "template, and apply it again; `paceline submit` has the option --run-as-user"
-)
-# pydantic's error in Paceline 0.3.0 and earlier, for a field that a newer operator has passed on.
-UNKNOWN_FIELD = re.compile(
-    r"validation errors? for TrainingSpec.*?([\w.]+)\s+Extra inputs are not permitted", re.DOTALL
 )
 
 
@@ -83,6 +79,9 @@ def check(observed: Observed) -> Decision | None:
     """Return the decision about pods that cannot start because of their image, or None if there are none."""
     if outdated := outdated_pods(observed):
         return clear(observed, outdated)
+    for pod in observed.current:  # After an upgrade of the operator, this can happen at any restart.
+        if oldest_release.REJECTED.search(_start_problem(pod)[1]):
+            return _fail(observed, pod, oldest_release.OLD_IMAGE)
     if not slow_starts.can_retry(observed):
         return None
     return next(filter(None, (_check_pod(observed, pod) for pod in observed.current if not pod.stopped)), None)
@@ -149,10 +148,8 @@ def _check_pod(observed: Observed, pod: Pod) -> Decision | None:
     is_runtime = _runs_runtime(observed, pod, container)
     if problem := _unsupported(message, is_runtime):
         return (without_copy(observed) if is_runtime else None) or _fail(observed, pod, problem)
-    if container == NAME:
+    if container == NAME or (injection is not None and injection.python == OWN_PYTHON):
         return None
-    if injection is not None and injection.python == OWN_PYTHON:
-        return (without_copy(observed) or _inject(observed, PYTHON)) if NO_OWN_PYTHON.search(message) else None
     if NO_PYTHON.search(message):
         if injection is not None and injection.python == FALLBACK_PYTHON:
             cure = "use an image with Python, or set PATH in the container's `env`"
@@ -182,8 +179,6 @@ def _unsupported(message: str, is_runtime: bool) -> str | None:
         image = "Paceline's runtime image" if is_runtime else "its image"
         cure = "build it for the node's, or choose other nodes with the nodeSelector kubernetes.io/arch"
         return f"{image} is for another architecture than its node; {cure}"
-    if unknown := UNKNOWN_FIELD.search(message):
-        return too_old_for([unknown[1][:SHOWN]])
     if TOO_OLD in message:
         return message[message.rindex(TOO_OLD) :].partition("\n")[0][:SHOWN]
     return None

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 
 from paceline_core.failures.ends import QUARANTINED, End
 from paceline_core.lifecycle import recovery
-from paceline_core.lifecycle.in_place import REVISION, Action, Report
+from paceline_core.lifecycle.in_place import Action, Report
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.run_policy import RestartStrategy
@@ -56,7 +56,6 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
     report = received.report
     if pod.phase != "Running":
         return pod
-    pod = replace(pod, revision=report.revision) if report.revision else pod
     if report.attempt < pod.attempt:
         return replace(pod, phase="Pending", ready=False, is_restarting=True)
     if report.results:
@@ -124,12 +123,8 @@ def is_idle(pod: Pod) -> bool:
 
 
 def standby_pods(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Role, int], ...]:
-    """Return the workers whose replacements to create while the `kept` pods are still stopping.
-
-    An older entrypoint would start its processes at once. The kept workers show which one the image has.
-    """
-    survivors = [p for p in kept if p.is_worker and not p.is_standby]
-    if not survivors or any(p.revision < REVISION for p in survivors):
+    """Return the workers whose replacements to create while the `kept` pods are still stopping."""
+    if not any(p.is_worker and not p.is_standby for p in kept):
         return ()
     present = {p.ordinal for p in observed.pods if p.is_worker} | observed.ended_workers
     return tuple((Role.WORKER, i) for i in range(observed.spec.workers.replicas) if i not in present)

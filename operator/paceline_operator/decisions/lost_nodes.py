@@ -125,7 +125,7 @@ def _is_lost(observed: Observed, node: str, silence: Silence) -> bool:
     was_linked = any(pod.uid in observed.was_linked for pod in pods)
     if silence.is_confirmed:
         return was_linked or silence.is_unreachable  # A network policy may take a while to admit a new pod.
-    # No pod can probe, as with an older trainer. So Kubernetes must agree, and the control server must see no steps.
+    # No pod with a link can probe. So Kubernetes must agree, and the control server must see no steps.
     is_reporting = observed.reported_at is not None and observed.now < observed.reported_at + FRESH_SECONDS
     is_missed = was_linked or any(observed.silent_ranks.intersection(observed.ranks_of(pod)) for pod in pods)
     return silence.is_unreachable and is_reporting and is_missed

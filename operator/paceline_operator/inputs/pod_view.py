@@ -102,7 +102,6 @@ class Pod:
     halted: bool = False  # They ended because of an order to stop.
     is_restarting: bool = False  # It is pending because its entrypoint has yet to start this attempt.
     needs_new_pod: bool = False  # Its entrypoint reports that it is unfit for another attempt.
-    revision: int = 0  # Of the contract that its entrypoint follows, as it reports.
     results: str = ""  # The state of its results, as its running entrypoint reports it.
     results_details: str = ""
     results_since: float = 0.0

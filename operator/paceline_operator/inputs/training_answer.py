@@ -74,20 +74,20 @@ class TrainingProgress:
     training: bool = False  # All workers have joined.
     checkpoint: CheckpointStatus | None = None
     time_spent: TimeSpent | None = field(default=None, compare=False)  # Changes constantly, so it is not compared.
-    attempt: AttemptProgress | None = None  # Without its times. Older trainers do not report it.
+    attempt: AttemptProgress | None = None  # Without its times.
     replaceable: frozenset[int] = frozenset()  # Ranks that a replacement can resume where they stopped.
     servers_end: bool = False  # A server is terminating, which restarts the whole training.
     done: frozenset[int] = frozenset()  # Ranks whose scripts have ended, along with the rest of their pod.
     lost: Mapping[int, int] = field(default_factory=dict)  # rank -> incarnation, for workers lost for LOST_SECONDS
     all_steps: int = field(default=0, compare=False)  # The sum of the workers' steps, which any of them changes.
     silent: frozenset[int] = frozenset()  # Ranks that the control server has not heard from for a while.
-    stall: str | None = None  # Who makes no progress, and where. Older trainers do not report it.
+    stall: str | None = None  # Who makes no progress, and where.
     hung: frozenset[int] = frozenset()  # Ranks that cause the stall.
     explanation: Explanation | None = field(default=None, compare=False)  # Of the stall, also as its workers fail.
     gpu_unused: str | None = None  # A worker that trains on the CPU, although it was given a GPU.
-    findings: tuple[BriefFinding, ...] = ()  # Older trainers report none.
-    skipped_updates: int = 0  # In this attempt. Older trainers report none.
-    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank. Older trainers report none.
+    findings: tuple[BriefFinding, ...] = ()
+    skipped_updates: int = 0  # In this attempt.
+    memory: Mapping[int, MemoryStatus] = field(default_factory=dict)  # By rank.
     has_workers: bool = True  # At least one has joined.
     launcher_warning: LauncherWarning | None = None
     health: tuple[HealthWarning, ...] = ()

@@ -84,11 +84,6 @@ class CertificateRotation:
         change, due = await asyncio.to_thread(rotation.look, *credentials.public(subject.spec, stored), now)
         if change is None:
             return due
-        if stored.get("immutable"):
-            raise ValueError(
-                "an earlier operator version created it as immutable; to renew them, set spec.runPolicy.suspend, "
-                "delete the Secret and resume"
-            )
         self._secrets[key] = await self._cluster.replace_owned(credentials.changed(stored, change))
         if change.step in EVENTS:
             await self._cluster.post_event(training, "Normal", "CertificatesRenewed", EVENTS[change.step], now)

@@ -24,7 +24,6 @@ from paceline_core.lifecycle.in_place import (
     ORDER,
     PROBE,
     RELEASE,
-    REVISION,
     ProbeResult,
     RecordState,
     Report,
@@ -46,7 +45,7 @@ CONNECTING = 64
 CONNECTING_OF_ONE_NAMESPACE = 32
 ANSWER_SECONDS = 3.0
 LINKING_SECONDS = 5.0  # Decisions wait this long at most for a new link's first report.
-# An entrypoint takes a moment to listen, and an older one never does.
+# An entrypoint takes a moment to listen.
 FIRST_RETRY_SECONDS = 0.25
 LONGEST_RETRY_SECONDS = 60.0
 REPORT_SECONDS = 0.1  # The least time between two reports of one pod. Pods are not trusted.
@@ -161,16 +160,15 @@ class PodLinks:
         )
 
     def send_order(self, key: Key, uid: str, order: str) -> None:
-        """Send a pod the order that its annotation already has, if its entrypoint takes orders from the link."""
-        link = self._links.get(key, {}).get(uid)
-        if link is not None and link.received is not None and link.received.report.revision >= REVISION:
+        """Send a pod the order that its annotation already has."""
+        if link := self._links.get(key, {}).get(uid):
             _send(link, ORDER + self._signer.signed(uid.encode(), order.encode()) + b"\n")
 
     def probe(self, key: Key, requests: Sequence[tuple[str, str]]) -> None:
         """Ask pods, by UID, to probe addresses. A probe that is under way or has just ended is not repeated."""
         now = clock.now()
         links = self._links.get(key, {})
-        for each in links.values():  # An older entrypoint never answers.
+        for each in links.values():  # A pod may never answer.
             each.asked = {address: at for address, at in each.asked.items() if abs(now - at) < FRESH_SECONDS}
             each.probes = {address: p for address, p in each.probes.items() if abs(now - p.at) < FRESH_SECONDS}
             each.last_asked = {address: at for address, at in each.last_asked.items() if abs(now - at) < FRESH_SECONDS}
@@ -241,14 +239,8 @@ class PodLinks:
 
 
 def _send_events(link: _Link, events: Events) -> None:
-    """Send events that are new to a pod that takes them. An older entrypoint would break the link."""
-    report = link.received.report if link.received else None
-    if (
-        report
-        and (report.takes_events or report.record is not None)
-        and link.writer is not None
-        and link.events != events
-    ):
+    """Send events that are new to a pod that takes them."""
+    if link.received and link.received.report.takes_events and link.writer is not None and link.events != events:
         link.events = events
         _send(link, EVENTS + msgspec.json.encode(events) + b"\n")
 

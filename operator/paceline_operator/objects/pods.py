@@ -36,6 +36,8 @@ ORDERS_VOLUME = "paceline-orders"
 RECORD_VOLUME = "paceline-record"
 EMPTY_DIRS: dict[str, Object] = {SHARED_MEMORY_VOLUME: {"medium": "Memory"}, RESULTS_VOLUME: {}, RECORD_VOLUME: {}}
 TERMINATION_LOG = "/dev/termination-log"
+POD_MESSAGE_BYTES = 12 << 10  # The kubelet divides this among the termination messages of a pod's containers.
+ADDED_CONTAINERS = 3  # Room for those that webhooks or `kubectl debug` add.
 ENTRYPOINT = "paceline.entrypoint"
 SERVER = "paceline.server"
 NODE = {"name": PREFIX + "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
@@ -150,6 +152,9 @@ class PodBuilder:
             in_place=in_place,
             needs_dry_runs=needs_dry_runs,
         )
+        containers = len(template["spec"]["containers"]) + len(template["spec"].get("initContainers", ()))
+        message_bytes = POD_MESSAGE_BYTES // (containers + bool(injected) + ADDED_CONTAINERS)
+        launch = replace(launch, extra={**launch.extra, "PACELINE_TERMINATION_BYTES": str(message_bytes)})
         self._launch = launch
         self._takes_orders = _takes_orders(subject.spec, template["spec"])
         has_host_ipc = bool(template["spec"].get("hostIPC"))

@@ -19,10 +19,9 @@ def decide(report: CheckpointStatus | None, before: Status, volume_warning: str 
     `report` is None while the training does not respond. An existing failure is then kept unchanged.
     """
     previous = _condition(before)
-    was_failing = previous.get("status") == "True"
-    if report is None and was_failing:
+    if report is None and previous.get("status") == "True":
         return True, FAILED, previous["message"]
-    if report is not None and _latest_save_failed(report, before.get("checkpoint", {}), was_failing):
+    if report is not None and report.error is not None:
         newest = (
             "There is no checkpoint yet" if report.step is None else f"The latest checkpoint is from step {report.step}"
         )
@@ -50,15 +49,6 @@ def warnings(before: Status, after: Status) -> Iterator[tuple[str, str]]:
     reason = new.get("reason")
     if reason in (VOLUME_UNSAFE, SHORT_GRACE) and old.get("reason") != reason and "completionTime" not in after:
         yield reason, new["message"]
-
-
-def _latest_save_failed(report: CheckpointStatus, known: Status, was_failing: bool) -> bool:
-    if report.error is not None:
-        return True
-    # An older trainer reports only a count: its saves are failing from when that rises until the step changes.
-    if not report.failed or report.step not in (None, known.get("step")):
-        return False
-    return was_failing or report.failed != known.get("failedSaves")
 
 
 def _failed_saves(status: Status) -> int:

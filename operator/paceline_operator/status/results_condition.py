@@ -24,7 +24,7 @@ PROBLEMS: dict[str, tuple[bool | None, str]] = {
     Outcome.TOO_LARGE: (False, f"the results of {{}} beyond {HELD_BYTES / 1e9:g} GB are lost; {USE_STORAGE}"),
     Outcome.BEHIND: (False, "{} {}"),
     Outcome.WITHHELD: (None, "{} {}"),
-    Outcome.NOT_CONFIRMED: (None, "{} did not confirm that its results are saved; rebuild the trainer image"),
+    Outcome.NOT_CONFIRMED: (None, "{} did not confirm that its results are saved; check them with `paceline download`"),
     Outcome.POSSIBLY_INCOMPLETE: (
         None,
         "the results are stored, but an earlier pod of {} was lost, and with it any changes since its last upload",

@@ -1,13 +1,11 @@
 """The launch contract round-trips through environment variables."""
 
-from dataclasses import replace
-
 import pytest
 
 from paceline_core.errors import LaunchError
 from paceline_core.lifecycle.launch import ProcessSettings, Role, replicas
 from paceline_core.lifecycle.slowdown import Slowdown
-from paceline_core.spec import ParameterServer, TrainingSpec
+from paceline_core.spec import TrainingSpec
 
 SPEC = TrainingSpec.model_validate(
     {
@@ -21,13 +19,6 @@ LAUNCH = ProcessSettings(Role.WORKER, 2, "t", "ab" * 16, SPEC, ("a:1", "b:2"), t
 
 def test_environment_round_trip() -> None:
     assert ProcessSettings.from_environment(LAUNCH.to_environment()) == LAUNCH
-
-
-@pytest.mark.parametrize("is_set", [False, True])
-def test_reduce_in_pod_reaches_a_trainer_only_if_it_is_set(is_set: bool) -> None:
-    """An older trainer rejects the field."""
-    spec = SPEC.model_copy(update={"parameter_server": ParameterServer.model_validate({"reduceInPod": is_set})})
-    assert ("reduceInPod" in replace(LAUNCH, spec=spec).to_environment()["PACELINE_SPEC"]) == is_set
 
 
 def test_launch_is_none_outside_a_training() -> None:

@@ -180,55 +180,32 @@ def test_corrupt_owner_record_blocks_only_deletion(cluster, tmp_path):
     cluster.submit(storage=URL, fresh=True, take_over=True)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_fresh_clears_a_folder_without_an_owner(cluster, tmp_path, is_old):
+def test_fresh_clears_a_folder_without_an_owner(cluster, tmp_path):
     checkpoint = tmp_path / "mine/train/step-000000001"
     checkpoint.mkdir(parents=True)
-    if is_old:
-        cluster.errors["close-results"] = KubectlError("", "the image's Paceline has no command close-results")
     cluster.submit(storage=URL, fresh=True)
-    assert (checkpoint.exists(), "close-results" in cluster.commands, cluster.said) == (False, not is_old, [])
-
-
-def rejecting(field):
-    rejected = {"reason": "InvalidSpec", "message": f"{field}: unknown field; the fields here are to"}
-    return lambda spec: rejected if "results" in spec else {"phase": "Suspended"}
+    assert (checkpoint.exists(), "close-results" in cluster.commands, cluster.said) == (False, True, [])
 
 
 @pytest.mark.parametrize("old", ["crd", "operator"])
-@pytest.mark.parametrize(
-    ("field", "purpose"),
-    [
-        ("spec.results", "to keep results"),
-        ("spec.results.exclude", "for --exclude-results"),
-        ("spec.results.resume", "for --resume without checkpoints"),
-    ],
-)
-def test_old_cluster_is_named_before_anything_is_deleted(cluster, old, field, purpose):
+def test_old_cluster_is_refused_before_anything_is_deleted(cluster, old):
     earlier = cluster.submit()
+    field = "spec.runPolicy.keepProgress"
     if old == "crd":
         cluster.errors["dry-run"] = KubectlError("BadRequest", f'strict decoding error: unknown field "{field}"')
     else:
-        cluster.verdict = rejecting(field)
-    with pytest.raises(SpecError, match=f"is too old {purpose}"):
+        rejected = {"reason": "InvalidSpec", "message": f"{field}: unknown field"}
+        cluster.verdict = lambda spec: rejected if "keepProgress" in spec["runPolicy"] else {"phase": "Suspended"}
+    with pytest.raises(SpecError, match=r"is older than 0\.6\.0; upgrade its chart"):
         cluster.submit(storage=URL, fresh=True)
     assert (cluster.items(TRAININGS), cluster.commands) == ([earlier], [])
     assert all(copy["spec"]["runPolicy"]["suspend"] for copy in cluster.created[1:])
 
 
-def test_script_gets_a_limit_on_restarts_without_progress_where_the_cluster_knows_it(cluster, tmp_path):
+def test_script_gets_a_limit_on_restarts_without_progress(cluster, tmp_path):
     (tmp_path / "train.py").touch()
     submission = Submission.of_script(Script(tmp_path / "train.py"))
     assert cluster.submit(submission)["spec"]["runPolicy"] == {"noProgressSeconds": 1800}
-    rejected = {"reason": "InvalidSpec", "message": "spec.runPolicy.noProgressSeconds: unknown field"}
-    cluster.verdict = lambda spec: rejected if "noProgressSeconds" in spec["runPolicy"] else {"phase": "Suspended"}
-    assert cluster.submit(submission)["spec"]["runPolicy"] == {}
-
-
-def test_follow_works_without_results_under_an_old_operator(cluster):
-    cluster.verdict = rejecting("spec.results")
-    assert "results" not in cluster.submit(a_submission().with_held_results(), exclude_results=["data/"])["spec"]
-    assert "the results cannot come back" in cluster.said[0]
 
 
 @pytest.mark.parametrize(

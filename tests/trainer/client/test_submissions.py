@@ -159,7 +159,6 @@ def test_volume_storage_reaches_every_pod(strategy, capsys):
     for pod in (worker, server):
         variables = {variable["name"]: variable.get("value") for variable in pod["spec"]["containers"][0]["env"]}
         assert variables["PACELINE_RESULTS"] == f"{folder}/train/results/1"
-        assert "results" not in variables["PACELINE_SPEC"]  # An older image would reject it.
         assert [pod_settings.claim_of(volume) for volume in pod["spec"]["volumes"]].count("team") == 1
         assert (pod["spec"]["serviceAccountName"], pod["metadata"]["labels"]["owner"]) == ("me", "me")
     assert "envFrom" not in server["spec"]["containers"][0]

@@ -32,7 +32,6 @@ def printed_hash(*launcher: str, **variables: str) -> str:
 @pytest.mark.slow
 def test_workers_flush_open_files_and_share_a_hash_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    monkeypatch.setenv("PACELINE_FORK", "anything")  # Earlier releases read it.
     document = manifest(["python", "-u", "train.py"], "AllReduce")  # With an option, the tests do not fork workers.
     outcome = ended(started(tmp_path, document, edited(LEAVES_A_FILE_OPEN, {"FOLDER": str(tmp_path)})), tmp_path)
     assert outcome.code == 0, outcome.output

@@ -136,7 +136,6 @@ def test_each_process_of_a_pod_gets_its_own_rank() -> None:
     for variable in container["env"]:  # This is what the kubelet does.
         variables[variable["name"]] = expanded(variable.get("value", ""), variables)
     words = [expanded(word, variables) for word in container["command"]]
-    assert words[-3] == "1/4", "an older entrypoint still gets the kubelet's values"
     assert command_variables.TEMPLATES in variables
     done = subprocess.run(
         [sys.executable, *words[1:]], env=os.environ | variables, stdout=subprocess.PIPE, text=True, timeout=60

@@ -31,7 +31,6 @@ from paceline.launch.record.uploads import Uploads
 from paceline_core.failures.ends import End
 from paceline_core.lifecycle import in_place
 from paceline_core.lifecycle.in_place import Report
-from paceline_core.manifest.record_policy import VARIABLE
 from paceline_core.story.description import Description
 from paceline_core.story.events import FAILED, RESTARTED, Attempt, Events, Incident
 from paceline_core.story.timeline import Span, Timeline
@@ -222,10 +221,14 @@ def test_record_without_logs_holds_no_output_and_no_traceback(tmp_path, paceline
     assert "`record.logs: false`" in paceline("logs", tmp_path / "to/test", code=2)
 
 
-def test_pod_under_an_older_operator_records_beside_its_checkpoints(tmp_path, paceline):
-    launch = replace(launch_of("worker-0", checkpoint={"everySteps": 1, "to": str(tmp_path)}), uid=None, attempt=None)
-    run_pod("/unused", launch, "echo kept", variables={VARIABLE: ""})
-    assert paceline("logs", tmp_path / "test") == "kept\n"
+@pytest.mark.parametrize("attempt", [None, 0], ids=["no attempt", "no key"])
+def test_pod_refuses_an_older_operator(tmp_path, attempt):
+    (tmp_path / "order").write_text('{"action": "start", "attempt": 0}')
+    launch = replace(launch_of("worker-0"), attempt=attempt, termination_log="/dev/termination-log")
+    code, errors = run_pod(
+        tmp_path, launch, "true", variables={"PACELINE_ORDERS": str(tmp_path)} if attempt == 0 else {}
+    )
+    assert (code, "is older than 0.6.0; upgrade its chart" in errors) == (1, True)
 
 
 def test_unwritable_storage_does_not_fail_the_pod(tmp_path):

@@ -110,7 +110,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def running(attempt: int) -> Report:
-    return Report(attempt=attempt, revision=in_place.REVISION)
+    return Report(attempt=attempt, revision=1)
 
 
 def next_report(link: BinaryIO) -> Report | None:

@@ -73,7 +73,7 @@ def summary(downloaded: Downloaded) -> str:
     if not count and state:
         return f"there are no files{state}"
     if not count:
-        return "there are no results: the script wrote no files and no whole model, or the image's Paceline is too old"
+        return "there are no results: the script wrote no files and no whole model"
     size = size_text(sum(path.stat().st_size for path in downloaded.files))
     return f"{downloaded.folder}: {count:,} file{'s' * (count != 1)} ({size}){state}"
 

@@ -14,9 +14,7 @@ from paceline.client import Client, TrainingInfo
 from paceline.client.api import Object
 from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import KubectlError
-from paceline.client.results import Stored, Target
-from paceline_core.errors import SpecError
-from paceline_core.manifest.results_policy import Outcome
+from paceline.client.results import Target
 
 FAILED = 1
 LONGEST = 2000  # Characters shown per line.
@@ -76,7 +74,7 @@ def follow(
             display.end()
             downloaded = held.finish() if held else None
     has_succeeded = training.phase == "Succeeded"
-    loss = (held.loss() if held else _stored_loss(client, training)) if has_succeeded else ""
+    loss = (held.loss() if held else training.lost_results) if has_succeeded else ""
     if downloaded is not None and (downloaded.files or (has_succeeded and not loss)):
         _say(download_command.summary(downloaded))
     if loss:
@@ -89,21 +87,6 @@ def follow(
     if (training.resource["spec"].get("results") or {}).get("to"):
         _say(f"download the results with: {command(client, 'download', name)}")
     return 0 if has_succeeded else FAILED
-
-
-def _stored_loss(client: Client, training: TrainingInfo) -> str:
-    """Return a message about results that were not saved, or "".
-
-    If the pods did not confirm saving their results, check the storage, because some older images save none.
-    """
-    if training.results_condition.get("reason") == Outcome.NOT_CONFIRMED:
-        try:
-            if stored := Stored.of(training):
-                stored.check_exists(client.api)
-        except SpecError as error:
-            if "has no results" in str(error) or "too old" in str(error):  # Anything else leaves it unknown.
-                return str(error)
-    return training.lost_results
 
 
 def command(client: Client, verb: str, name: str) -> str:

@@ -28,6 +28,7 @@ from paceline.client.storage import Location, Storage
 from paceline.client.submission import CLAIMS, Submission
 from paceline.client.training_info import TrainingInfo
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import oldest_release
 from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.manifest.volume_path import VOLUME_SCHEME, VolumePath
 from paceline_core.spec import API_VERSION, KIND
@@ -141,22 +142,15 @@ class Creation:
             if deletes or "results" in spec or "noProgressSeconds" in (spec.get("runPolicy") or {}):
                 operator_check.check(self._api, self._document, deletes, self._warn)
         except SpecError as error:
-            unknown = operator_check.unknown_fields(error)
-            if not unknown:
-                raise
-            if "spec.runPolicy.noProgressSeconds" in unknown and self._submission.is_generated:
-                del spec["runPolicy"]["noProgressSeconds"]
-                return self._check_manifest(replace, fresh)
-            if "spec.results" not in unknown or not TrainingInfo(self._document).holds_results:
+            if unknown := operator_check.unknown_fields(error):
                 raise operator_check.too_old(unknown) from None
-            del spec["results"]
-            self._warn("the results cannot come back until the cluster's Paceline is upgraded")
-            return self._check_manifest(replace, fresh)
+            raise
         return existing
 
     def _dry_run(self, replace: bool) -> TrainingInfo | None:
         try:
-            self._api.create(TRAININGS, self._document, dry_run=True)
+            spec = oldest_release.required_by(self._document["spec"])
+            self._api.create(TRAININGS, self._document | {"spec": spec}, dry_run=True)
         except KubectlError as error:
             if error.reason != "AlreadyExists":
                 raise
@@ -280,8 +274,7 @@ class Creation:
 
     def _close_results(self, folder: Storage) -> None:
         try:
-            with suppress(storage.OldImage):  # Such an image restores no files.
-                folder.run("close-results")
+            folder.run("close-results")
         except SpecError as error:
             self._say(f"warning: {RESULTS_OPEN} ({error})")
 

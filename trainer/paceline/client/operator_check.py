@@ -13,6 +13,7 @@ from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.kubectl import KubectlError
 from paceline_core import modes
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import oldest_release
 from paceline_core.lifecycle.injection import Injection, InjectPaceline
 from paceline_core.manifest import server_pod
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
@@ -24,18 +25,11 @@ ANSWER_SECONDS = 30
 POLL_SECONDS = 0.2
 # As the API server words it, and as the operator does.
 UNKNOWN_FIELD = re.compile(r'unknown field "(spec\.[\w.]+)"|(spec\.[\w.]+): unknown field')
-PURPOSES = {
-    "spec.results": "to keep results",
-    "spec.runPolicy.keepFailedPodsSeconds": "for --keep-failed-pods (spec.runPolicy.keepFailedPodsSeconds)",
-    "spec.record": "for --no-store-logs (spec.record)",
-    "spec.results.exclude": "for --exclude-results (spec.results.exclude)",
-    "spec.results.resume": "for --resume without checkpoints (spec.results.resume)",
-}
 
 
 def check(api: Api, document: Object, needs_answer: bool, warn: Callable[[str], object]) -> None:
     """Have the operator validate a suspended copy of a training. Raises SpecError if it rejects the copy."""
-    policy = (document["spec"].get("runPolicy") or {}) | {"suspend": True}
+    policy = oldest_release.required_by(document["spec"])["runPolicy"] | {"suspend": True}
     own = RunPolicy().managed_by
     if policy.get("managedBy", own) != own:
         return
@@ -78,7 +72,7 @@ def runtime(api: Api) -> Injection:
     try:
         api.create(TRAININGS, {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec})
     except KubectlError as error:
-        raise SpecError([f"{problem}: {too_old(fields) if (fields := unknown_fields(error)) else error}"]) from None
+        raise SpecError([f"{problem}: {error}"]) from None
     try:
         status = _first_status(api, name)
     finally:
@@ -101,8 +95,9 @@ def unknown_fields(error: SpecError) -> list[str]:
 
 def too_old(fields: list[str]) -> SpecError:
     """Return the error for fields that this client knows, but the cluster does not."""
-    purposes = " and ".join(PURPOSES.get(field, f"for {field}") for field in fields)
-    return SpecError([f"the cluster's Paceline is too old {purposes}; upgrade its chart and its operator's image"])
+    if "spec.runPolicy.keepProgress" in fields:
+        return SpecError([oldest_release.OLD_OPERATOR])
+    return SpecError([f"the cluster's Paceline is too old for {', '.join(fields)}; upgrade its chart"])
 
 
 def _first_status(api: Api, name: str) -> Object:

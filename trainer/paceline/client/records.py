@@ -16,7 +16,7 @@ from paceline.base import json_text
 from paceline.client import pod_settings, storage
 from paceline.client.api import Api
 from paceline.client.results import Stored
-from paceline.client.storage import Location, OldImage, Storage
+from paceline.client.storage import Location, Storage
 from paceline.client.training_info import TrainingInfo
 from paceline.diagnosis.reports.sources import saved_reports
 from paceline.diagnosis.reports.sources.run_folders import STATUS, Run
@@ -41,8 +41,8 @@ NO_RECORD = "it has no record, which needs --storage, or `record.to`, `results.t
 class Record:
     """The folder of one record, or that of a training's name, which stands for its newest record.
 
-    `fallback` is the folder of the checkpoints, beside which an older trainer saves its report. `training` is None if
-    it has been deleted, or is known only by this address.
+    `fallback` is the folder of the checkpoints, beside which releases up to 0.4.0 have saved a report.
+    `training` is None if it has been deleted, or is known only by this address.
     """
 
     location: Location
@@ -54,7 +54,7 @@ class Record:
         """Return the record of a training, or None if it has none. Raises SpecError."""
         checkpoints = (training.resource["spec"].get("checkpoint") or {}).get("to")
         folder = training.status.get("record", {}).get("location")
-        if not folder and checkpoints:  # An older operator does not say where it is.
+        if not folder and checkpoints:  # The status of a training that ended under 0.4.0 does not have it.
             folder = record_policy.location(checkpoints, training.name, training.uid)
         if not folder:
             return None
@@ -88,15 +88,12 @@ class Record:
         try:
             files = _files(api, self.location, "record", msgspec.json.encode(known).decode())
         except SpecError as error:
-            is_missing = isinstance(error, OldImage) or saved_reports.NO_REPORT in str(error)
-            is_of_name = not stored_record.is_record_folder(self.location.url)
-            older = self.location if is_of_name and isinstance(error, OldImage) else self.fallback
-            if not is_missing or older is None:
+            if saved_reports.NO_REPORT not in str(error) or self.fallback is None:
                 raise
-            files = _files(api, older, "report")
+            files = _files(api, self.fallback, "report")
             if known is not None and known.incidents:
                 files[EVENTS] = msgspec.json.encode(known)
-        if known is not None and EVENTS in files:  # A pod with an older image drops the fields that it does not know.
+        if known is not None and EVENTS in files:  # The status may have a newer account than the record.
             account = Events(ledger=known.ledger, attempt_count=known.attempt_count, started=known.started)
             files[EVENTS] = msgspec.json.encode(events.merged(saved_reports.events_in(files), account))
         stored = saved_reports.description_in(files)

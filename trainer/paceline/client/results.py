@@ -124,11 +124,6 @@ class Stored:
             raise SpecError([f"{missing[0]} has saved no results; the other results are in {download.target}"])
         return Downloaded(download.target, files, _state(latest, phase, is_complete=not missing))
 
-    def check_exists(self, api: Api) -> None:
-        """Raise SpecError if the storage has no results."""
-        with storage.opened(api, self.location) as store:
-            self._find(store)
-
     def listed(self, api: Api | None) -> list[StoredTraining]:
         """Return all trainings in the folder, oldest first. Raises SpecError."""
         with storage.opened(api, self.location) as store:

@@ -50,7 +50,7 @@ POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSele
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
 # This opens a new volume, which belongs to root, to the group of the image's user. It changes every file on it.
 NEW_VOLUME = {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}
-# These two programs are sent with the command, so that they also work in an image with an older Paceline.
+# These two programs are sent with the command, so they need no Paceline in the image.
 READ_FILE = 'if [ -e "$1" ]; then head -c 65536 "$1"; fi'
 CHECK_ACCESS = """
 import os, sys, tempfile
@@ -67,10 +67,6 @@ except PermissionError:
 except OSError as error:
     sys.exit(error.strerror)
 """
-
-
-class OldImage(SpecError):
-    """The error for a command that the Paceline in a pod's image does not have."""
 
 
 @dataclass(frozen=True)
@@ -213,7 +209,7 @@ class Storage:
             # The oldest images take any command for `report`.
             is_taken_for_report = command not in ("report", "record") and "has no saved report" in cause
             if NO_COMMAND in cause or is_taken_for_report:
-                raise OldImage([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
+                raise SpecError([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
             raise explained(self.url, cause) from None
 
 

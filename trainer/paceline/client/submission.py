@@ -23,7 +23,6 @@ from paceline_core.manifest import validation
 from paceline_core.manifest.checkpoint_policy import Resume
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
 from paceline_core.manifest.volume_path import VOLUME_SCHEME, VolumePath
-from paceline_core.spec import topology_of
 from paceline_core.story.description import Submitted
 
 CLAIMS = "persistentvolumeclaims"
@@ -44,7 +43,7 @@ class Submission:
     take_over: bool = False
     resume_from: str | None = None
     command: str = "paceline submit ..."  # The command line that messages repeat.
-    is_generated: bool = False  # The user has not written the manifest, so an older cluster may get fewer settings.
+    is_generated: bool = False  # Paceline has written the manifest, and not the user.
     repeated: Submitted | None = None  # The facts of a run that this repeats. Its code is used unless `code` is set.
 
     @classmethod
@@ -95,7 +94,6 @@ class Submission:
             exclude: Patterns, as in .gitignore, of files to leave out.
         """
         document = manifest.document(manifest.text(Path(file)), Path(file))
-        document["spec"]["topology"] = topology_of(document["spec"])  # An older cluster requires it.
         if code is None:
             return cls(document)
         files = CodeFiles.of(Path(code), exclude)

@@ -19,7 +19,7 @@ from paceline_core.manifest import results_policy
 
 ATTEMPT = "paceline.dev/attempt"  # A pod's label.
 EXTEND_SECONDS = results_policy.HOLD_SECONDS / 5
-LAST_LINES = 5  # Of a waiting pod's log. With an older image, the script's orphans may still write to it.
+LAST_LINES = 5  # Of a waiting pod's log.
 
 
 @dataclass(frozen=True)

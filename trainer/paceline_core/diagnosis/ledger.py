@@ -319,8 +319,8 @@ def _has_work(ledger: Ledger) -> bool:
 def _origin(ledger: Ledger, progress: AttemptProgress) -> Origin:
     """Return the origin of a new start. Not every reporter knows whether the training has made steps before."""
     origin = next((each for each in Origin if each == progress.origin), Origin.UNKNOWN)
-    is_first_of_older_trainer = origin is Origin.UNKNOWN and not progress.id
-    if not _has_work(ledger) and (origin is Origin.STARTED_OVER or is_first_of_older_trainer):
+    is_unmeasured = origin is Origin.UNKNOWN and not progress.id
+    if not _has_work(ledger) and (origin is Origin.STARTED_OVER or is_unmeasured):
         return Origin.NEW
     return origin
 

@@ -1,4 +1,4 @@
-"""Turn a training's /status or its final summary into a report for the ledger, also for an older trainer. Pure."""
+"""Turn a training's /status or its final summary into a report for the ledger. Pure."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -28,8 +28,8 @@ class TimeSpent:
         """Convert a report. Pending and startup time is left out, because the ledger measures it."""
         if report.progress is not None:
             return cls.of_progress(report.progress, report.goodput, at, attempt)
-        # A newer trainer reports its progress from the first step on, so this is an older one or has made no step.
-        return cls(_seconds(report.goodput), _of_older_trainer(report), at, attempt)
+        # The training has made no step, or is not measured.
+        return cls(_seconds(report.goodput), AttemptProgress(origin=Origin.UNKNOWN, step=report.version), at, attempt)
 
     @classmethod
     def of_progress(
@@ -69,13 +69,3 @@ def _seconds(goodput: GoodputStatus | None) -> dict[str, float] | None:
         return None
     rounded = {reason: round(value, 3) for reason, value in seconds.items() if reason not in UNTIL_FIRST_STEP}
     return {reason: value for reason, value in rounded.items() if value}
-
-
-def _of_older_trainer(report: Status | Summary) -> AttemptProgress:
-    """Return the progress of a trainer that knows where it has resumed only if the checkpoints are Paceline's."""
-    is_distributed = isinstance(report, Status) and not report.native and report.ranks is None
-    if report.checkpoint is None and not is_distributed:
-        return AttemptProgress(origin=Origin.UNKNOWN, step=report.version)
-    first_step = (report.checkpoint.resumed_from if report.checkpoint else None) or 0
-    origin = Origin.RESUMED if first_step else Origin.STARTED_OVER
-    return AttemptProgress(origin=origin, first_step=first_step, resumed_from=first_step, step=report.version)

@@ -1,8 +1,7 @@
 """The variables of torchrun and PyTorchJob that a worker's command may refer to as `$(NAME)`.
 
 The kubelet expands a command once per pod, but these differ between a pod's processes. The operator therefore also
-passes the words that refer to them unexpanded, and the entrypoint expands those for each process. An older entrypoint
-ignores them, and runs the kubelet's version.
+passes the words that refer to them unexpanded, and the entrypoint expands those for each process.
 """
 
 import json

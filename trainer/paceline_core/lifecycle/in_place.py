@@ -9,14 +9,14 @@ the link, as ORDER with a signature; see `paceline_credentials/orders.py`. The f
 restart of the operator, a pod therefore gets one order through the file alone, and with it the new key.
 
 The operator may also send PROBE with another pod's IP address. The entrypoint then tries to connect to that pod's link
-port, and answers with a `ProbeResult`. An older entrypoint ignores the line.
+port, and answers with a `ProbeResult`.
 
 The operator sends EVENTS, with each change, to the control server and to the witnesses of the training's record, if
 their reports say that they take them. A pod that takes no orders has a link only for that, and for its record's state.
 
 An order is a pod annotation, which survives the operator. Reports bypass the API server, or every pod
 would need a service account token. A container restart by the kubelet would need neither, but it backs off for up to
-five minutes, and an older trainer would restart into the attempt that has failed.
+five minutes.
 """
 
 from collections.abc import Mapping
@@ -37,8 +37,6 @@ RELEASE = b"release\n"  # From the operator: the training has finished, so no re
 PROBE = b"probe "  # From the operator. An IP address follows.
 EVENTS = b"events "  # From the operator. The JSON of `story.events.Events` follows.
 ORDER = b"order "  # From the operator. A signature, a space and the JSON of an `Order` follow.
-# From this revision on, an entrypoint takes ORDER, and starts no process if its first order is to stop.
-REVISION = 1
 EVENTS_BYTES = 256 << 10
 POD_ID = PREFIX + "POD_ID"  # The variable with the pod's ID, in a pod that has a link but takes no orders.
 KEEPS_FAILED = PREFIX + "KEEPS_FAILED"  # Set if the operator delays RELEASE after a failure, so that the pod is kept.
@@ -120,8 +118,8 @@ class Report(Message):
     results: str = ""  # A results_policy.Outcome.
     results_details: str = Field(default="", max_length=DETAILS_LENGTH)  # A phrase that follows the pod's name.
     record: RecordState | None = None  # None if the pod writes no record.
-    takes_events: bool = False  # An older entrypoint takes them only if it writes a record.
-    revision: int = 0  # See REVISION.
+    takes_events: bool = False
+    revision: int = 0  # The operator of 0.6.0 sends orders over the link only to a pod that reports 1.
 
 
 class ProbeResult(Message):

@@ -35,8 +35,6 @@ NO_PACELINE = re.compile(
 )
 # As runc and crun word it.
 NO_PYTHON = re.compile(r'exec: \\?"python3?\\?": executable file not found|executable file `python3?` not found')
-# The runtime image of 0.4.0 has no Python of its own.
-NO_OWN_PYTHON = re.compile(r"(?:paceline/runtime|paceline-python)/python/bin/python\W+(?:no such file|not found)")
 WHOLE_CPUS = re.compile(r"([1-9]\d*?)(?:\.0*|000m)?")
 INIT_RESOURCES = ("cpu", "memory", "ephemeral-storage")  # A ResourceQuota may require them of every container.
 

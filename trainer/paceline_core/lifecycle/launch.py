@@ -4,7 +4,7 @@ The local runner and the operator write them; servers and workers read them.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
@@ -12,7 +12,7 @@ from functools import cached_property
 from pydantic import ValidationError
 
 from paceline_core.errors import LaunchError
-from paceline_core.lifecycle import devices, limits
+from paceline_core.lifecycle import devices, limits, oldest_release
 from paceline_core.lifecycle.limits import STALL, START, STEP, Limit
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.spec import TrainingSpec
@@ -46,9 +46,9 @@ class ProcessSettings:
     spec: TrainingSpec
     servers: tuple[str, ...]  # One address per shard; in a ring, only the coordinator's.
     incarnation: int = 0  # Higher for each replacement of a lost process.
-    run_id: str | None = None  # See RUN_ID. An older operator sets none.
+    run_id: str | None = None  # See RUN_ID.
     uid: str | None = None  # The resource's UID, which changes if it is created again. Only the operator sets it.
-    attempt: int | None = None  # Higher for each restart of that resource. An older operator sets neither.
+    attempt: int | None = None  # Higher for each restart of that resource.
     replaced: bool = False  # Lost workers are replaced.
     in_place: bool = False  # This coordinator replaces a lost one, whose workers are still running.
     listen: str = "127.0.0.1:0"  # The address at which a server accepts workers.
@@ -129,6 +129,7 @@ class ProcessSettings:
 
     def to_environment(self) -> dict[str, str]:
         """Return the environment variables to start the process with."""
+        spec = self.spec.without_templates().model_dump(mode="json", by_alias=True, exclude_defaults=True)
         texts: dict[str, str | None] = {
             "ROLE": str(self.role),
             "TRAINING": self.training,
@@ -136,7 +137,7 @@ class ProcessSettings:
             "RUN_ID": self.run_id,
             "UID": self.uid,
             "ATTEMPT": None if self.attempt is None else str(self.attempt),
-            "SPEC": self.spec.without_templates().model_dump_json(by_alias=True, exclude_defaults=True),
+            "SPEC": json.dumps(oldest_release.required_by(spec), separators=(",", ":"), ensure_ascii=False),
             "SERVERS": ",".join(self.servers),
             "REPLACED": "1" if self.replaced else None,
             "IN_PLACE": "1" if self.in_place else None,
@@ -261,17 +262,12 @@ def parse_spec(text: str) -> TrainingSpec:
     try:
         return TrainingSpec.model_validate(json.loads(text))
     except ValidationError as error:
-        unknown = [".".join(map(str, each["loc"])) for each in error.errors() if each["type"] == "extra_forbidden"]
-        if unknown:
-            raise LaunchError(too_old_for(unknown)) from None
-        raise
-
-
-def too_old_for(fields: Sequence[str]) -> str:
-    """Return the message for fields of the spec that the Paceline in an image does not know."""
-    names = ", ".join(f"spec.{name}" for name in fields)
-    cure = "set `spec.injectPaceline: Always` to use the operator's version, rebuild the image, or remove that field"
-    return f"{TOO_OLD} {names}; {cure}"
+        unknown = [each["loc"] for each in error.errors() if each["type"] == "extra_forbidden"]
+        if not unknown:
+            raise
+        names = ", ".join(".".join(map(str, ("spec", *path))) for path in unknown)
+        cure = "set `spec.injectPaceline: Always` for the operator's version, rebuild the image, or remove that field"
+        raise LaunchError(f"{TOO_OLD} {names}; {cure}") from None
 
 
 def local_environments(environment: Mapping[str, str]) -> list[dict[str, str]]:

@@ -114,15 +114,3 @@ class RunPolicy(Strict):
         "also ignores a spot node's warning, so no checkpoint is saved on it. Default: false with `checkpoint` or "
         "`keepProgress`, and otherwise true.",
     )
-
-    def for_processes(self) -> "RunPolicy":
-        """Return the policy without the operator's newer fields, which an older trainer would reject."""
-        names = (
-            "restart_strategy",
-            "max_avoided_nodes",
-            "protect_from_autoscalers",
-            "fail_on_exit_codes",
-            "no_progress_seconds",
-            "keep_failed_pods_seconds",
-        )
-        return self.model_copy(update={name: RunPolicy.model_fields[name].default for name in names})

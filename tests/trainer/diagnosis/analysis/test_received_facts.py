@@ -1,4 +1,4 @@
-"""A worker's facts arrive under their names, and those of earlier releases by position."""
+"""A worker's facts arrive under their names, and those in an earlier release's logs by position."""
 
 import json
 
@@ -15,9 +15,9 @@ FACTS = WorkerFacts("node-1", cpu=CpuUse(8, 2, 4, 0.5, 0.25), script=ScriptSetup
 IN_0_3 = {"node": "node-1", "cpu": [8, 2, 4, 0.5, 0.25], "script": [False, True, False, False, 3, False, 1, 1]}
 
 
-def received(**fields):
+def received(worker=None, **fields):
     report = parse({"rows": [], "reported": {}, **fields}, Report)
-    return received_facts(report.facts, report.earlier_facts)
+    return received_facts(report.facts, worker)
 
 
 def test_facts_are_encoded_by_field_name():

@@ -89,10 +89,3 @@ def output_with(variables: dict[str, str]) -> str:
 
 def test_each_standalone_run_has_one_id_of_its_own() -> None:
     assert len(run_ids(output_with({}) + output_with({}))) == 2
-
-
-def test_run_id_under_an_older_operator_warns() -> None:
-    worker = launch(Role.WORKER)
-    output = output_with(worker.to_environment())
-    assert run_ids(output) == {worker.training_id}
-    assert output.count("upgrade the operator") == 1

@@ -151,7 +151,7 @@ def _view(worker: int | None, sampled: Sequence[Samples]) -> dict[str, Any]:
 
 
 def _verdict(named: tuple[int, Finding] | None, lags: Tally, since: float | None = None) -> Verdict | None:
-    """Return the `verdict` of /status, which operators and scripts of earlier releases read."""
+    """Return the `verdict` of /status, which names one worker."""
     if named is None:
         return None
     worker, finding = named

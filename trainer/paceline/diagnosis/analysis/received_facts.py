@@ -1,4 +1,4 @@
-"""Check the facts that a worker has reported, in this release's form or in that of 0.3.0 and earlier."""
+"""Check the facts that a worker has reported, or that a rank's log of 0.3.0 or earlier holds."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -10,7 +10,7 @@ from paceline.diagnosis.records.reported_step import REASON_LENGTH
 from paceline_core.diagnosis.measurements import WorkerFacts
 
 NODE_LENGTH = 253  # Characters, as in Kubernetes.
-# The facts that releases up to 0.3.0 send as lists, and the names of their items.
+# The facts that releases up to 0.3.0 have stored as lists, and the names of their items.
 POSITIONAL = {
     "cpu": ("available", "processes", "threads", "running", "waiting"),
     "script": (
@@ -26,7 +26,7 @@ POSITIONAL = {
 }
 
 
-def received_facts(facts: WorkerFacts | None, earlier_form: Mapping[str, Any] | None) -> WorkerFacts | None:
+def received_facts(facts: WorkerFacts | None, earlier_form: Mapping[str, Any] | None = None) -> WorkerFacts | None:
     """Return the facts of a report with short, printable texts, or None if it has none. Raises ProtocolError."""
     if facts is None and earlier_form is not None:
         facts = _from_earlier_form(earlier_form)

@@ -25,9 +25,10 @@ from paceline_core.failures import symptoms
 from paceline_core.failures.states import ProcessEnd
 from paceline_core.text_length import TEXT_LENGTH
 
-# The kubelet keeps only this much of a termination message's end, so a longer one becomes invalid JSON. In a
-# pod with more than three containers it then also cuts the end, so the fields that decide a restart come first.
+# The kubelet keeps only this much of a termination message, and a message that it has cut is invalid JSON. In a pod
+# with many containers it keeps less, which the operator passes in the variable.
 KEPT_BYTES = 4096
+KEPT_BYTES_VARIABLE = "PACELINE_TERMINATION_BYTES"
 TEXT_LIMIT = 3000  # characters
 MISSED_PEERS = (symptoms.MISSED_PEER, symptoms.UNFINISHED_COMPARISON, symptoms.SHORT_TIMEOUT)
 
@@ -99,8 +100,9 @@ def write_summary(summary: dict[str, Any], path: str | None, **more: str) -> Non
     def text(count: int) -> str:
         return json_text.dumps({**more, "summary": {**figures, "reported": dict(reported[:count])}})
 
-    while figures.get("findings") and len(text(0)) > KEPT_BYTES:
+    while figures.get("findings") and len(text(0)) > _kept_bytes():
         figures["findings"] = figures["findings"][:-1]
+    figures = _without_longest(figures, _kept_bytes() - len(json_text.dumps({**more, "summary": {"reported": {}}})))
     Path(path).write_text(text(_most_that_fit(len(reported), text)))
 
 
@@ -118,7 +120,7 @@ def write_results(outcome: str, path: str | None) -> None:
 def write(error: BaseException, path: str | Path | None, more: Mapping[str, Any] | None = None) -> None:
     """Write the failure file if `path` is set. A write error, such as a full disk, never hides the original error.
 
-    `more` holds extra fields for the operator, and must fit in a few hundred bytes.
+    `more` holds extra fields for the operator.
     """
     if path is None:
         return
@@ -143,7 +145,7 @@ def write_unless_failed(fields: Mapping[str, Any], path: str | None) -> None:
     if path is not None and fields:
         with suppress(OSError):
             if not (Path(path).is_file() and Path(path).stat().st_size):
-                Path(path).write_text(json_text.dumps(fields))
+                Path(path).write_text(json_text.dumps(_without_longest(fields, _kept_bytes())))
 
 
 def write_fields(fields: Mapping[str, Any], path: str) -> None:
@@ -209,9 +211,10 @@ def _fitting(described: Mapping[str, Any]) -> str:
     """Return JSON that fits in a termination message. Cut the traceback's start first, then the message's end."""
     trace = str(described["traceback"])
     message = str(described["message"])
+    described = _without_longest({**described, "message": "", "traceback": ""}, _kept_bytes() * 3 // 4)
 
     def shorter_trace(count: int) -> str:
-        return json_text.dumps({**described, "traceback": trace[len(trace) - count :]})
+        return json_text.dumps({**described, "message": message, "traceback": trace[len(trace) - count :]})
 
     def shorter_message(count: int) -> str:
         return json_text.dumps({**described, "traceback": "", "message": message[:count]})
@@ -220,6 +223,18 @@ def _fitting(described: Mapping[str, Any]) -> str:
     return shorter_trace(count) if count else shorter_message(_most_that_fit(len(message), shorter_message))
 
 
+def _without_longest(fields: Mapping[str, Any], limit: int) -> dict[str, Any]:
+    """Leave out the longest fields until the JSON of the others has at most `limit` bytes."""
+    kept = dict(fields)
+    while kept and len(json_text.dumps(kept)) > limit:
+        del kept[max(kept, key=lambda name: len(json_text.dumps(kept[name])))]
+    return kept
+
+
+def _kept_bytes() -> int:
+    return int(os.environ.get(KEPT_BYTES_VARIABLE, KEPT_BYTES))
+
+
 def _most_that_fit(most: int, text: Callable[[int], str]) -> int:
-    """Return the largest count up to `most` whose text fits in KEPT_BYTES, or 0. The texts must be ASCII."""
-    return max(0, bisect_right(range(most + 1), KEPT_BYTES, key=lambda count: len(text(count))) - 1)
+    """Return the largest count up to `most` whose text the kubelet keeps, or 0. The texts must be ASCII."""
+    return max(0, bisect_right(range(most + 1), _kept_bytes(), key=lambda count: len(text(count))) - 1)

@@ -59,7 +59,7 @@ class AttemptRecord:
         self.events = Events()
         self._folder: Path | None = None
         if self.is_witness:
-            parent = SCRATCH if Path(SCRATCH).is_dir() else None  # An older operator does not mount it.
+            parent = SCRATCH if Path(SCRATCH).is_dir() else None
             with suppress(OSError):  # Without a folder, the record has no curves.
                 self._folder = Path(tempfile.mkdtemp(prefix="paceline-", dir=parent))
         self.scratch = self._folder if launch.is_control_server or spec.runs_command else None

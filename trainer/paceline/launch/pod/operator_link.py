@@ -37,8 +37,8 @@ OnEvents = Callable[[bytes], None]
 class OperatorLink:
     """One pod's orders and links. The main thread calls the methods, and a thread of its own serves the connections.
 
-    The entrypoint waits for a restart only if an operator has connected. Under an older operator, or one that cannot
-    reach the pod, it therefore exits with its processes. So does a pod without the `folder` of the orders.
+    The entrypoint waits for a restart only if an operator has connected. If none can reach the pod, it therefore
+    exits with its processes. So does a pod without the `folder` of the orders.
 
     `on_events` gets the JSON of the events that the operator sends.
     """
@@ -63,7 +63,7 @@ class OperatorLink:
         self._port = listener.getsockname()[1]  # All pods of a training have the same.
         self._probing = threading.Semaphore(MAX_PROBES)
         self._lock = threading.Lock()  # Guards the rest.
-        self._report = Report(attempt=attempt, takes_events=on_events is not None, revision=in_place.REVISION)
+        self._report = Report(attempt=attempt, takes_events=on_events is not None, revision=1)
         self._reported_at = time.monotonic()
         self._links: list[socket.socket] = []
         self._unlinked_at: float | None = None  # When a link last broke.
@@ -240,6 +240,14 @@ class OperatorLink:
                 self._links.remove(connection)
                 self._unlinked_at = time.monotonic()
         connection.close()
+
+
+def is_operator_too_old(environment: Mapping[str, str]) -> bool:
+    """Return True in a Kubernetes pod whose operator passes no attempt, or no key for its orders."""
+    if environment.get(PREFIX + "TERMINATION_LOG") != "/dev/termination-log":
+        return False
+    order = read_order(Path(environment[in_place.FOLDER])) if in_place.FOLDER in environment else None
+    return PREFIX + "ATTEMPT" not in environment or (order is not None and not order.key)
 
 
 def of_pod(environment: Mapping[str, str], on_events: OnEvents | None = None) -> OperatorLink | None:

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
@@ -28,9 +27,7 @@ from paceline.launch.record import layout
 from paceline_core.errors import PacelineError, StoreRefused
 from paceline_core.failures.ends import End
 from paceline_core.lifecycle.in_place import DETAILS_LENGTH, RecordState
-from paceline_core.lifecycle.launch import ProcessSettings, Role
-from paceline_core.manifest import record_policy
-from paceline_core.manifest.checkpoint_policy import is_in_object_store
+from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.manifest.record_policy import RecordSettings
 from paceline_core.story import description, events
 from paceline_core.story.description import Description
@@ -182,24 +179,12 @@ def of_pod(environment: Mapping[str, str], on_state: Callable[[RecordState], Non
         return None  # The pod's process reports the same error.
     if launch is None:
         return None
-    settings = RecordSettings.from_environment(environment) or _beside_checkpoints(launch)
-    if not settings.location:
+    settings = RecordSettings.from_environment(environment)
+    if settings is None or not settings.location:
         return None
     caches = cache_carrier.of_pod(launch, settings, environment)
     described = description.of_variable(environment.get(description.VARIABLE, ""))
     return PodRecorder(settings, launch.timeouts.record_interval, on_state, caches, described)
-
-
-def _beside_checkpoints(launch: ProcessSettings) -> RecordSettings:
-    """Return the settings under an older operator, which passes none."""
-    to = launch.spec.checkpoint.to if launch.spec.checkpoint else None
-    if to is None:
-        return RecordSettings()
-    # With parameter servers, workers need no access to the checkpoints, and often have none.
-    if launch.role is Role.WORKER and not (launch.spec.ring or is_in_object_store(to) or Path(to).is_dir()):
-        return RecordSettings()
-    uid = launch.uid or launch.run_id or launch.training_id
-    return RecordSettings(location=record_policy.location(to, launch.training, uid))
 
 
 def _described(error: Exception) -> str:

@@ -46,7 +46,7 @@ from paceline.launch.results.result_files import State
 from paceline.launch.results.unfinished_files import TICK_NANOSECONDS
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
-from paceline_core.lifecycle import default_variables, in_place
+from paceline_core.lifecycle import default_variables, in_place, oldest_release
 from paceline_core.lifecycle.in_place import Exit, RecordState
 from paceline_core.lifecycle.launch import PREFIX, ProcessSettings, Role, local_environments
 from paceline_core.manifest import record_policy
@@ -78,6 +78,9 @@ def main(arguments: Sequence[str]) -> int:
     if not command:
         print("usage: python -m paceline.entrypoint COMMAND [ARGUMENT ...]", file=sys.stderr)
         return 2
+    if operator_link.is_operator_too_old(os.environ):
+        say(f"paceline: {oldest_release.OLD_OPERATOR}")
+        return 1
     default_variables.restore(os.environ)
     pod_environment.complete()
     try:
@@ -389,8 +392,7 @@ def _starts_own_ranks(environment: Mapping[str, str]) -> bool:
 
 def _recorder(environment: Mapping[str, str], on_state: Callable[[RecordState], None]) -> "PodRecorder | None":
     """Return the pod's recorder, or None if it writes no record. Only a pod with storage imports that code."""
-    checkpoint = json.loads(environment.get(PREFIX + "SPEC", "{}")).get("checkpoint") or {}
-    if record_policy.VARIABLE not in environment and not checkpoint.get("to"):
+    if record_policy.VARIABLE not in environment:
         return None
     from paceline.launch.pod import pod_recorder
 

@@ -47,8 +47,7 @@ def find(training: str, uid: str = "") -> Results:
     uid = uid or result_files.latest(store)
     found = dict(result_files.indexes(store, uid)) if UID.fullmatch(uid) else {}
     if not found:
-        why = "no pod has stored any yet, or the trainer image's Paceline is too old for that"
-        raise SpecError([f"{training}: has no results: {why}"])
+        raise SpecError([f"{training}: has no results: no pod has stored any yet"])
     pod = max(found, key=lambda pod: found[pod].attempt)
     shared = shared_folders.listed(store.url, result_files.first_of_run(store, uid), found[pod].attempt)
     return Results(uid, found | {pod: replace(found[pod], files=(*found[pod].files, *shared))})

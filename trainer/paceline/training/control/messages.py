@@ -57,7 +57,6 @@ class Report(Message, frozen=True):
     facts: WorkerFacts | None = None
     samples: ReportedSamples | None = None
     total_steps: Count | None = None  # If it has changed since the HELLO.
-    earlier_facts: dict[str, Any] | None = msgspec.field(default=None, name="worker")  # From 0.3.0 and earlier.
 
 
 class Leave(Message, frozen=True):

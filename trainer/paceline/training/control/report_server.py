@@ -241,7 +241,7 @@ class ReportServer:
 
     def _count(self, worker: int, report: Report) -> None:
         rows = [row.sanitized() for row in report.steps]
-        facts = received_facts(report.facts, report.earlier_facts)
+        facts = received_facts(report.facts)
         finiteness = self._plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         if report.total_steps:

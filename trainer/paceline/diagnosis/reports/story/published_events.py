@@ -14,7 +14,7 @@ from paceline_core.story.events import Events
 
 
 def read(launch: ProcessSettings) -> Events | None:
-    """Return the latest events, or None if there are none, as under an older operator."""
+    """Return the latest events, or None if there are none."""
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode(Path(launch.events).read_bytes(), type=Events) if launch.events else None
     return None
