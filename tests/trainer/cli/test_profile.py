@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import shutil
 import subprocess
 import sys
 import urllib.error
@@ -27,7 +26,6 @@ from paceline_core.reporting import profiling
 from paceline_core.spec import Level
 from tests.support.run_builders import a_status, serving
 from tests.support.runs import LONGEST_SECONDS, command, environment, eventually, manifest, write
-from tests.support.trainer.fake_cluster import a_cluster
 
 pytestmark = pytest.mark.slow  # The first use of torch.profiler imports the compiler.
 
@@ -272,12 +270,6 @@ def test_command_outlasts_a_silent_worker_but_not_the_training(worker, tmp_path,
     assert capsys.readouterr().err.endswith("is not running, so it has no profile\n")
 
 
-def test_older_trainer_is_named(worker, capsys):
-    worker.web.actions = {}
-    assert cli.main(["profile", "run"]) == 2
-    assert "runs an older version of Paceline" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize(
     ("query", "headers"),
     [
@@ -335,14 +327,6 @@ def test_worker_in_a_cluster_is_profiled_with_get_requests(worker, tmp_path, mon
     monkeypatch.setattr(kubectl.Kubectl, "forward", forwarding)
     assert cli.main(["profile", "test", "worker-3", "-n", "team"]) == 0
     assert names_in((tmp_path / "test-profile-worker-3.json").read_text()).count("aten::linear") == 5
-
-
-@pytest.mark.cluster
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
-def test_older_trainer_image_is_named_through_kubectl(tmp_path, monkeypatch, capsys):
-    with a_cluster({RESOURCE: (200, cluster_training())}, tmp_path, monkeypatch):
-        assert cli.main(["profile", "test"]) == 2
-    assert "test-worker-0 has no such page: it runs an older version" in capsys.readouterr().err
 
 
 def test_forked_process_records_nothing(worker):

@@ -184,9 +184,7 @@ class ClusterTraining:
     def _pod_trouble(self, pod: str, error: KubectlError) -> str:
         if error.reason == "Forbidden":
             return f"missing permission to get pods/proxy in namespace {self.namespace} ({error})"
-        if error.unknown_page:
-            return f"{pod} has no such page: it runs an older version of Paceline"
-        if error.reason == "NotFound":
+        if error.reason == "NotFound" and not error.unknown_page:
             return f"the pod {pod} does not exist"
         if "timeout" in str(error).lower() or error.reason == "Timeout":
             return f"the API server cannot reach {pod} ({error}); if a network policy blocks it, allow pods/portforward"

@@ -131,7 +131,7 @@ class Storage:
     def stream(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> Iterator[bytes]:
         """Run a command on a path in the location, and yield its output. Raises SpecError."""
         arguments = [command, f"{self.folder}/{path}".rstrip("/"), *more]
-        with self._explained(command):
+        with self._explained():
             if self.pod is None:
                 yield from volume_files.run(arguments, source or io.BytesIO())
             else:
@@ -201,14 +201,12 @@ class Storage:
         return api.kubectl.stream([*words, "--", *command], source)
 
     @contextmanager
-    def _explained(self, command: str = "") -> Iterator[None]:
+    def _explained(self) -> Iterator[None]:
         try:
             yield
         except (PacelineError, OSError) as error:
             cause = str(error).removeprefix("kubectl: ").replace(self.folder, self.url)
-            # The oldest images take any command for `report`.
-            is_taken_for_report = command not in ("report", "record") and "has no saved report" in cause
-            if NO_COMMAND in cause or is_taken_for_report:
+            if NO_COMMAND in cause:
                 raise SpecError([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
             raise explained(self.url, cause) from None
 

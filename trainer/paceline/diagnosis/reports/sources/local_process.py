@@ -3,7 +3,6 @@
 import re
 import time
 import urllib.request
-from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse
 from typing import Any
 from urllib.error import HTTPError
@@ -48,8 +47,6 @@ def get(url: str, seconds: float | None = None, query: str = "") -> Any:
         reason = getattr(error, "reason", None) or error
         if isinstance(error, HTTPError):
             error.close()  # It holds the response.
-            if query and error.code == HTTPStatus.NOT_FOUND:
-                reason = "there is no such page: the process runs an older version of Paceline"
         raise NoAnswer(f"{url}: {printable(str(reason))}", silent=isinstance(reason, TimeoutError)) from None
 
 
