@@ -26,11 +26,11 @@ from paceline_operator.observability import http_pages, logs
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.reconcile import Reconciler
-from paceline_operator.settings import Settings, read
+from paceline_operator.settings import OperatorConfig, read
 from paceline_operator.watches.list_watch import ListWatch
 from paceline_operator.watches.marked_nodes import MarkedNodes
 from paceline_operator.watches.training_cache import TrainingCache
-from paceline_operator.watches.watch_health import Health
+from paceline_operator.watches.watch_health import OperatorHealth
 from paceline_operator.workqueue import WorkQueue
 
 Lead = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]  # Runs the work once this process is the leader.
@@ -58,7 +58,7 @@ def main() -> int:
     return asyncio.run(_run(settings))
 
 
-async def _run(settings: Settings) -> int:
+async def _run(settings: OperatorConfig) -> int:
     try:
         config.load_incluster_config()  # type: ignore[no-untyped-call]
     except config.ConfigException:
@@ -67,7 +67,7 @@ async def _run(settings: Settings) -> int:
     handlers.stop_on_signals(stop)
     metrics = Metrics()
     leadership = Leadership()
-    health = Health(metrics)
+    health = OperatorHealth(metrics)
     configuration = trust.client_configuration()
     configuration.connection_pool_maxsize = IN_FLIGHT + WATCHES  # Each TLS connection takes 256 KiB.
     # With trust_env, every request looks up the proxies, so enable it only if there are any.
@@ -91,7 +91,12 @@ async def _run(settings: Settings) -> int:
 
 
 async def _work(
-    cluster: Cluster, settings: Settings, health: Health, metrics: Metrics, stop: asyncio.Event, lead: Lead
+    cluster: Cluster,
+    settings: OperatorConfig,
+    health: OperatorHealth,
+    metrics: Metrics,
+    stop: asyncio.Event,
+    lead: Lead,
 ) -> None:
     """Watch from the start and reconcile while leader, until cancelled. Raise on an error or a lost lease."""
     queue: WorkQueue[Key] = WorkQueue(lambda key: key.namespace)
@@ -137,7 +142,7 @@ async def _work(
         raise RuntimeError("the lease was lost")
 
 
-async def _until_known(cluster: Cluster, cache: TrainingCache, settings: Settings) -> None:
+async def _until_known(cluster: Cluster, cache: TrainingCache, settings: OperatorConfig) -> None:
     """Wait until all pods are cached. Until then, each training needs a list call of its own.
 
     A standby has them cached, but its watches may lag behind the old leader's last writes. Comparing resource versions

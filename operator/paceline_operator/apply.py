@@ -28,7 +28,7 @@ from paceline_operator.objects import labels, pods
 from paceline_operator.objects.pods import PodBuilder, Subject
 from paceline_operator.scheduling.kueue.workloads import Queueing, Workloads
 from paceline_operator.scheduling.pod_groups import PodGroups
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from paceline_operator.watches.training_cache import TrainingCache
 
 # The API server's words for requests that do not fit a LimitRange, or the default limit that it sets.
@@ -41,7 +41,7 @@ log = logging.getLogger("paceline.operator")
 class Applier:
     """An executor of decisions. It caches each API response, so that the next decision sees the changes just made."""
 
-    def __init__(self, cluster: Cluster, cache: TrainingCache, links: PodLinks, settings: Settings) -> None:
+    def __init__(self, cluster: Cluster, cache: TrainingCache, links: PodLinks, settings: OperatorConfig) -> None:
         self._cluster = cluster
         self._cache = cache
         self._links = links

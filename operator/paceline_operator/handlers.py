@@ -16,10 +16,10 @@ from paceline_operator.kubernetes_api.http_client import CONNECT_SECONDS, WATCH_
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
 from paceline_operator.objects import labels
 from paceline_operator.scheduling.kueue.workloads import Workloads
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from paceline_operator.watches.list_watch import ListWatch, is_cancelled
 from paceline_operator.watches.training_cache import TrainingCache
-from paceline_operator.watches.watch_health import Health, WatchHealth
+from paceline_operator.watches.watch_health import OperatorHealth, WatchHealth
 from paceline_operator.workqueue import WorkQueue
 
 log = logging.getLogger("paceline.operator")
@@ -54,7 +54,7 @@ class NoDifferences(kopf.DiffBaseStorage):
         """Store nothing."""
 
 
-def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kopf.OperatorRegistry:
+def registry(queue: WorkQueue[Key], cache: TrainingCache, health: OperatorHealth) -> kopf.OperatorRegistry:
     """Return handlers that only update the cache and enqueue keys. No decision is made from an event."""
     out = kopf.OperatorRegistry()
 
@@ -89,7 +89,9 @@ def registry(queue: WorkQueue[Key], cache: TrainingCache, health: Health) -> kop
     return out
 
 
-def pod_changed(queue: WorkQueue[Key], cache: TrainingCache, health: Health, kind: str | None, pod: Object) -> None:
+def pod_changed(
+    queue: WorkQueue[Key], cache: TrainingCache, health: OperatorHealth, kind: str | None, pod: Object
+) -> None:
     """Cache a pod event and enqueue its training."""
     _record_event(health.pods, kind, pod)
     key = Key(pod["metadata"]["namespace"], labels.training_of(pod["metadata"]))
@@ -109,7 +111,9 @@ def owned_changed(
         queue.add(key)
 
 
-async def watch_workloads(cluster: Cluster, queue: WorkQueue[Key], workloads: Workloads, settings: Settings) -> None:
+async def watch_workloads(
+    cluster: Cluster, queue: WorkQueue[Key], workloads: Workloads, settings: OperatorConfig
+) -> None:
     """Once a training uses Kueue, enqueue each training whose Workload changes, until cancelled."""
 
     def changed(_event: str | None, item: Object) -> None:
@@ -151,8 +155,8 @@ async def watch(
     cluster: Cluster,
     queue: WorkQueue[Key],
     cache: TrainingCache,
-    health: Health,
-    settings: Settings,
+    health: OperatorHealth,
+    settings: OperatorConfig,
     stop: asyncio.Event,
 ) -> None:
     """Watch until cancelled. A signal sets `stop`."""
@@ -200,8 +204,8 @@ async def resync(
     cache: TrainingCache,
     owned_objects: OwnedObjects,
     queue: WorkQueue[Key],
-    health: Health,
-    settings: Settings,
+    health: OperatorHealth,
+    settings: OperatorConfig,
     soon: asyncio.Event | None = None,
 ) -> None:
     """Periodically enqueue unfinished trainings, missed events and outside changes, and detect dead watches.

@@ -36,7 +36,7 @@ from paceline_operator.objects.labels import MANAGER
 from paceline_operator.objects.pods import Subject
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from paceline_operator.status import document, join_timeout, silence
 from paceline_operator.status_writer import StatusWriter
 from paceline_operator.validate import Validator
@@ -72,7 +72,7 @@ class Reconciler:
         cache: TrainingCache,
         poller: StatusPoller,
         links: PodLinks,
-        settings: Settings,
+        settings: OperatorConfig,
         metrics: Metrics,
         series: TrainingSeries,
         nodes: MarkedNodes | None = None,

@@ -17,7 +17,7 @@ PREFIX = "PACELINE_OPERATOR_"
 
 
 @dataclass(frozen=True)
-class Settings:
+class OperatorConfig:
     """The settings of one operator process. The defaults suit an operator started by hand."""
 
     watch: str | None = None  # The only namespace to manage, or None for all.
@@ -35,10 +35,10 @@ class Settings:
     record: RecordDefaults = field(default_factory=RecordDefaults)
 
 
-def read(environment: Mapping[str, str]) -> Settings:
+def read(environment: Mapping[str, str]) -> OperatorConfig:
     """Read the settings from PACELINE_OPERATOR_* variables. Raises ValueError, naming the invalid variable."""
     values = {k.removeprefix(PREFIX): v for k, v in environment.items() if k.startswith(PREFIX)}
-    default = Settings()
+    default = OperatorConfig()
 
     def number(name: str, fallback: float) -> float:
         try:
@@ -53,7 +53,7 @@ def read(environment: Mapping[str, str]) -> Settings:
     log_format = values.get("LOG_FORMAT", default.log_format)
     if log_format not in logs.FORMATS:
         raise ValueError(f"{PREFIX}LOG_FORMAT is {log_format!r}, and must be {' or '.join(logs.FORMATS)}")
-    return Settings(
+    return OperatorConfig(
         watch=values.get("WATCH") or None,
         namespace=values.get("NAMESPACE", default.namespace),
         identity=values.get("IDENTITY", default.identity),

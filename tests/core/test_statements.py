@@ -7,7 +7,7 @@ import pytest
 from paceline_core import statements
 from paceline_core.diagnosis import remedies, wording
 from paceline_core.diagnosis.findings import FindingCause
-from paceline_core.diagnosis.losses import Kind, Loss
+from paceline_core.diagnosis.losses import Kind, LostTime
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.memory import Growth, MemoryStatus
 from paceline_core.diagnosis.remedies import Seen
@@ -24,7 +24,7 @@ LOST = ProcessEnd(1, "RuntimeError", "train.py:35", "backward", is_victim=True)
 
 @pytest.mark.parametrize("subject", [*FindingCause, *Kind], ids=str)
 def test_unmeasured_loss_gets_no_reason_and_no_advice(subject):
-    loss = Loss(FindingCause.SETTINGS, 0.0, kind=subject) if isinstance(subject, Kind) else Loss(subject, 0.0)
+    loss = LostTime(FindingCause.SETTINGS, 0.0, kind=subject) if isinstance(subject, Kind) else LostTime(subject, 0.0)
     seen = Seen(loss, 0.0, 1.0, None, WorkerFacts(is_missing=True))
     assert remedies.advice(seen) == ("", None)
     assert statements.first(wording.REASONS, seen) == ""
@@ -37,7 +37,7 @@ def test_unmeasured_end_gets_no_cause_and_no_advice(status, step):
 
 
 def test_unmeasured_start_and_empty_error_match_nothing():
-    assert statements.first(starts.HINTS, starts.Group()) == ""
+    assert statements.first(starts.HINTS, starts.AwaitedGroup()) == ""
     assert symptoms.of_error(1, "", "") == ProcessEnd(1)
 
 

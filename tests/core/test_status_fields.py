@@ -7,13 +7,13 @@ from typing import Annotated
 import pytest
 
 from paceline_core.reporting import status_fields
-from paceline_core.reporting.status_fields import Stored, Time
+from paceline_core.reporting.status_fields import InStatus, Time
 
 
 @dataclass(frozen=True)
 class Save:
     end_time: Annotated[Time, "When it ended."]
-    size: Annotated[int, "Its size.", Stored(name="bytes", always=True)] = 0
+    size: Annotated[int, "Its size.", InStatus(name="bytes", always=True)] = 0
 
 
 @dataclass(frozen=True)

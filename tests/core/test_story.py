@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from paceline_core.diagnosis.attempt_progress import Origin, SlowLine
-from paceline_core.diagnosis.ledger import Ledger, Restart, Start
+from paceline_core.diagnosis.attempt_progress import SlowLine, StepOrigin
+from paceline_core.diagnosis.ledger import Ledger, RestartTimes, ScriptStart
 from paceline_core.story import events
 from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events, Incident
 from paceline_core.story.story import tell
@@ -66,7 +66,7 @@ SLOW = (SlowLine("train.py:7 in load", 2.0),)
 # The restarts between a last step at 100 s and a first one at 110 s, and the parts of each one's incident.
 PARTS = {
     "every part": (
-        [Restart(0, 100.25, 101, 102, 104.5)],
+        [RestartTimes(0, 100.25, 101, 102, 104.5)],
         [
             {
                 "noticing": 0.25,
@@ -79,15 +79,15 @@ PARTS = {
         ],
     ),
     "steps continue until the stop": (
-        [Restart(0, 95, 100.5, 100.5, 108)],
+        [RestartTimes(0, 95, 100.5, 100.5, 108)],
         [{"stopping": 0.5, "waiting_for_pod": 7.5, "script_start": 2, "repeated_steps": 3}],
     ),
     "operator is back after the first step": (
-        [Restart(0, 101, 102, 102, 115)],
+        [RestartTimes(0, 101, 102, 102, 115)],
         [{"noticing": 1, "stopping": 1, "repeated_steps": 3, "unknown": 8}],
     ),
     "fails again before its pods run": (
-        [Restart(0, 100.5, 101, 101), Restart(1, 103.25, 104, 105, 106)],
+        [RestartTimes(0, 100.5, 101, 101), RestartTimes(1, 103.25, 104, 105, 106)],
         [
             {"noticing": 0.5, "stopping": 0.5, "waiting_for_pod": 2.25, "repeated_steps": 3},
             {"stopping": 0.75, "backoff": 1, "waiting_for_pod": 1, "script_start": 4},
@@ -98,9 +98,9 @@ PARTS = {
 
 def restarted(restarts, has_times=True, **more):
     """Return the costs of these restarts. As in a status, the incidents' times are rounded up."""
-    first = Start(attempt=0, origin=Origin.NEW, first_step=0, last_step=91, began=10, seconds=90)
+    first = ScriptStart(attempt=0, origin=StepOrigin.NEW, first_step=0, last_step=91, began=10, seconds=90)
     steps = {"first_step": 88, "last_step": 99, "repeated_steps": 3, "rework_seconds": 3}
-    second = Start(attempt=len(restarts), origin=Origin.RESUMED, began=110, slow_lines=SLOW, **steps, **more)
+    second = ScriptStart(attempt=len(restarts), origin=StepOrigin.RESUMED, began=110, slow_lines=SLOW, **steps, **more)
     ledger = Ledger(120, starts=(first, second), restarts=tuple(restarts) if has_times else ())
     incidents = tuple(incident(math.ceil(each.noticed), each.attempt) for each in restarts)
     return tell("test", Events(incidents=incidents, ledger=ledger), []).costs
@@ -116,14 +116,14 @@ def test_parts_add_up_to_the_lost_time(restarts, parts):
 
 
 def test_parts_are_not_invented_for_an_earlier_release_or_across_a_suspension():
-    restarts = [Restart(0, 101, 102, 102, 107)]
+    restarts = [RestartTimes(0, 101, 102, 102, 107)]
     (earlier,) = restarted(restarts, has_times=False, pause_seconds=10)
     (suspended,) = restarted(restarts, pause_seconds=6, suspended_seconds=4)
     assert [(each.seconds, each.parts, each.slow_lines) for each in (earlier, suspended)] == [(13, {}, ()), (9, {}, ())]
 
 
 def test_merging_keeps_each_restart_with_all_of_its_times():
-    old, begun, done = Restart(0, 5, 6, 6, 7), Restart(1, 20), Restart(1, 20, 21, 21, 22)
+    old, begun, done = RestartTimes(0, 5, 6, 6, 7), RestartTimes(1, 20), RestartTimes(1, 20, 21, 21, 22)
     parts = [Events(ledger=Ledger(19, restarts=(done,))), Events(ledger=Ledger(19, restarts=(old, begun)))]
     assert events.merged(*parts).ledger.restarts == (old, done)
 

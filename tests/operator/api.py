@@ -25,9 +25,9 @@ from paceline_operator.objects import labels
 from paceline_operator.observability.metrics import Metrics
 from paceline_operator.observability.training_series import TrainingSeries
 from paceline_operator.reconcile import Reconciler
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from paceline_operator.watches.training_cache import TrainingCache
-from paceline_operator.watches.watch_health import Health
+from paceline_operator.watches.watch_health import OperatorHealth
 from tests.operator.builders import a_spec
 
 KEY = Key("team", "digits")
@@ -271,13 +271,13 @@ def failure(code: int, reason: str, message: str) -> web.Response:
 class Operator:
     """One operator process. A new instance starts with empty caches."""
 
-    def __init__(self, api: client.ApiClient, settings: Settings | None = None) -> None:
+    def __init__(self, api: client.ApiClient, settings: OperatorConfig | None = None) -> None:
         self.metrics, self.series = Metrics(), TrainingSeries()
         self.metrics.registry.register(self.series)
-        self.health, self.poller = Health(self.metrics), StatusPoller(0.02, lambda _: None)
+        self.health, self.poller = OperatorHealth(self.metrics), StatusPoller(0.02, lambda _: None)
         self.cluster = Cluster(api, self.metrics)
         self.cache = TrainingCache(wall_clock=lambda: pod_view.seconds(TIME) or 0.0)  # what is done is seen at once
-        given = settings or Settings()
+        given = settings or OperatorConfig()
         self.links = PodLinks(lambda _: None)  # It connects only while a test runs it.
         self.reconciler = Reconciler(
             self.cluster, self.cache, self.poller, self.links, given, self.metrics, self.series

@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from paceline_core.lifecycle.in_place import Action, Exit, Order, Report
+from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, Report
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.manifest.role_templates import Templates
 from paceline_core.spec import TrainingSpec
@@ -106,16 +106,18 @@ class Scene:
     def exits(self, name: str, code: int, details: dict[str, Any] | None = None) -> "Scene":
         """Let a pod's entrypoint report that its processes have ended."""
         pod = self.pods[name]
-        was_ordered = pod.order is not None and pod.order.action is Action.STOP
+        was_ordered = pod.order is not None and pod.order.action is OrderAction.STOP
         ended = Exit(code=code, message=json.dumps(details) if details else "", was_ordered=was_ordered)
         self.reports[pod.uid] = Received(Report(attempt=pod.attempt, exit=ended), self.now)
         return self
 
     def give_orders(self, decision: Decision) -> None:
         for pod, grace in decision.stop:
-            self.change(pod.replica, order=Order(action=Action.STOP, attempt=pod.attempt, time=self.now, grace=grace))
+            self.change(
+                pod.replica, order=Order(action=OrderAction.STOP, attempt=pod.attempt, time=self.now, grace=grace)
+            )
         for pod in decision.restart:
-            order = Order(action=Action.START, attempt=self.state.attempt, time=self.now)
+            order = Order(action=OrderAction.START, attempt=self.state.attempt, time=self.now)
             incarnation = self.state.incarnation(pod.replica, self.now)
             self.change(pod.replica, order=order, attempt=order.attempt, incarnation=incarnation, failures=0)
 

@@ -23,9 +23,9 @@ from paceline_operator.kubernetes_api.api_errors import CallFailed
 from paceline_operator.kubernetes_api.cluster import Cluster, Key
 from paceline_operator.kubernetes_api.leader_election import Leadership
 from paceline_operator.observability.metrics import Metrics
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from paceline_operator.watches.training_cache import TrainingCache
-from paceline_operator.watches.watch_health import Health
+from paceline_operator.watches.watch_health import OperatorHealth
 from paceline_operator.workqueue import WorkQueue
 from tests.operator.api import KEY, Api, Operator, run
 
@@ -49,7 +49,7 @@ class Candidate:
     def __init__(self, api_client: client.ApiClient, identity: str = "one") -> None:
         self.works, self.leadership = asyncio.Event(), Leadership()
         self.task = asyncio.create_task(
-            leader_election.run_as_leader(api_client, Settings(identity=identity), self.leadership, self._work)
+            leader_election.run_as_leader(api_client, OperatorConfig(identity=identity), self.leadership, self._work)
         )
 
     async def _work(self) -> None:
@@ -189,7 +189,7 @@ def test_resync_survives_api_server_errors(how: str) -> None:
         operator, queue = Operator(api_client), WorkQueue[Key]()
         api.create()
         setattr(api, how, True)
-        settings = Settings(resync_seconds=0.01)
+        settings = OperatorConfig(resync_seconds=0.01)
         resyncing = asyncio.create_task(
             handlers.resync(
                 operator.cluster, operator.cache, operator.reconciler.owned_objects, queue, operator.health, settings
@@ -321,7 +321,9 @@ def test_watches_survive_api_server_errors(watched: Watched) -> None:
         defined: Any = SimpleNamespace(serves_trainings=lambda: asyncio.sleep(0, True))
         tasks = [
             asyncio.create_task(queue.run(work)),
-            asyncio.create_task(handlers.watch(defined, queue, TrainingCache(), Health(Metrics()), Settings(), stop)),
+            asyncio.create_task(
+                handlers.watch(defined, queue, TrainingCache(), OperatorHealth(Metrics()), OperatorConfig(), stop)
+            ),
         ]
         await until(lambda: {KEY, Key("team", "changed")} <= set(seen))
         signal.raise_signal(signal.SIGTERM)

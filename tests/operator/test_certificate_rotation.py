@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 from kubernetes.aio import client
 
-from paceline_credentials.rotation import Period, RotationStep, Trusted, next_step
+from paceline_credentials.rotation import RotationStep, Trusted, Validity, next_step
 from paceline_operator.kubernetes_api.certificate_rotation import CertificateRotation
 from paceline_operator.objects import credentials, labels, pods
 from paceline_operator.objects.pods import Subject
@@ -16,7 +16,7 @@ from tests.operator.builders import a_spec, a_subject
 
 DAY = 86400.0
 LIFE = 90 * DAY
-OLD, NEW = Period(0, LIFE), Period(60 * DAY, 150 * DAY)
+OLD, NEW = Validity(0, LIFE), Validity(60 * DAY, 150 * DAY)
 OLD_ALONE, ANNOUNCED, RENEWED = Trusted((OLD,), 0), Trusted((OLD, NEW), 0), Trusted((OLD, NEW), 1)
 SPREAD = 600.0
 

@@ -7,7 +7,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest import quantity
 from paceline_core.spec import TrainingSpec
 from paceline_operator.scheduling.gangs import SCHEDULERS
-from paceline_operator.scheduling.gangs.interface import Group
+from paceline_operator.scheduling.gangs.interface import GangGroup
 from tests.operator.api import Operator, finished, run, running
 from tests.operator.builders import a_spec, a_subject, built_pod
 
@@ -17,7 +17,7 @@ from tests.operator.builders import a_spec, a_subject, built_pod
 )
 def test_native_pod_group_matches_its_openapi_schema(version, api_version):
     scheduler = SCHEDULERS["Kubernetes"]
-    group = Group("digits-1", size=3, queue=None, priority_class="high")
+    group = GangGroup("digits-1", size=3, queue=None, priority_class="high")
     item = {
         "apiVersion": api_version,
         "kind": "PodGroup",
@@ -51,12 +51,14 @@ def test_pod_group_is_replaced_on_restart_and_deleted_at_end():
 
 @pytest.mark.parametrize("finished", [False, True])
 def test_replacement_does_not_wait_for_finished_gang_members(finished):
-    placement = SCHEDULERS["Coscheduling"].placement(Group("digits-1", 3, None, None, has_finished_members=finished))
+    placement = SCHEDULERS["Coscheduling"].placement(
+        GangGroup("digits-1", 3, None, None, has_finished_members=finished)
+    )
     assert list(placement.labels.values()) == ([] if finished else ["digits-1"])
 
 
 def test_kai_keeps_the_templates_queue_and_evicts_no_survivors():
-    group = Group("digits-1", 3, None, None, labels={"kai.scheduler/queue": "team-a"})
+    group = GangGroup("digits-1", 3, None, None, labels={"kai.scheduler/queue": "team-a"})
     spec = SCHEDULERS["KAI"].spec(group)
     assert (spec["queue"], spec["stalenessGracePeriod"]) == ("team-a", "-1s")
     assert SCHEDULERS["KAI"].placement(group).labels == group.labels
@@ -65,7 +67,7 @@ def test_kai_keeps_the_templates_queue_and_evicts_no_survivors():
 def test_volcano_gets_the_sum_of_the_requests():
     worker = {"containers": [{"resources": {"limits": {"nvidia.com/gpu": 2, "cpu": 4}, "requests": {"cpu": "1"}}}]}
     server = {"containers": [{"resources": {"requests": {"cpu": "100m", "memory": "1Ki"}}}]}
-    group = Group("digits-1", 4, None, None, requests=quantity.total_requests([(worker, 3), (server, 1)]))
+    group = GangGroup("digits-1", 4, None, None, requests=quantity.total_requests([(worker, 3), (server, 1)]))
     assert SCHEDULERS["Volcano"].spec(group)["minResources"] == {
         "nvidia.com/gpu": "6",
         "cpu": "3100m",
@@ -76,7 +78,7 @@ def test_volcano_gets_the_sum_of_the_requests():
 def test_template_scheduler_name_overrides_gang_default():
     spec = a_spec()
     spec["workers"]["template"]["spec"]["schedulerName"] = "default-scheduler"
-    placement = SCHEDULERS["Coscheduling"].placement(Group("digits-1", 3, None, None))
+    placement = SCHEDULERS["Coscheduling"].placement(GangGroup("digits-1", 3, None, None))
     assert (
         placement.added_to(built_pod(a_subject(spec), Role.WORKER, 0, 0, 0))["spec"]["schedulerName"]
         == "default-scheduler"

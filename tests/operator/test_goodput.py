@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.ledger import Ledger, Stage, account, settled, with_last_step
 from paceline_core.diagnosis.time_spent import PRODUCTIVE, TimeSpent
 from tests.support.operator_status import time_spent
@@ -155,17 +155,17 @@ def test_status_shows_the_goodput_ratio() -> None:
     assert "ratio" not in Ledger(START).to_status()
 
 
-def own(name, first, step, at, attempt=1, origin=Origin.RESUMED, **fields):
+def own(name, first, step, at, attempt=1, origin=StepOrigin.RESUMED, **fields):
     """Return the report of a script that makes a step a second, and has continued from the step `first`."""
-    fields = {"resumed_from": None if origin is Origin.UNKNOWN else first} | fields
+    fields = {"resumed_from": None if origin is StepOrigin.UNKNOWN else first} | fields
     seconds = step - first - 1
     progress = AttemptProgress(id=name, origin=origin, first_step=first, step=step, seconds=seconds, **fields)
     return TimeSpent.of_progress(progress, None, None if at is None else START + at, attempt)
 
 
 # Steps 1 to 100 end at the seconds 10 to 109. The last poll has seen step 90.
-POLLED = ((4, STARTUP, None), (99, TRAINING, own("a", 0, 90, 99, 0, Origin.NEW)))
-FAILED = (*POLLED, (112, RESTART, own("a", 0, 100, None, 0, Origin.NEW)))
+POLLED = ((4, STARTUP, None), (99, TRAINING, own("a", 0, 90, 99, 0, StepOrigin.NEW)))
+FAILED = (*POLLED, (112, RESTART, own("a", 0, 100, None, 0, StepOrigin.NEW)))
 # The observations, and then the step, the repeated steps, whether there may be more, and the seconds of the restart, of
 # rework and of productive training.
 RESTARTS = {
@@ -173,11 +173,11 @@ RESTARTS = {
     "is still repeating": ((*FAILED, (149, TRAINING, own("b", 80, 90, 149))), (90, 20, False, 31, 9, 99)),
     "resumes at its last step": ((*FAILED, (149, TRAINING, own("b", 100, 110, 149))), (110, 0, False, 31, 0, 108)),
     "starts over": (
-        (*FAILED, (269, TRAINING, own("b", 0, 130, 269, origin=Origin.STARTED_OVER))),
+        (*FAILED, (269, TRAINING, own("b", 0, 130, 269, origin=StepOrigin.STARTED_OVER))),
         (130, 100, False, 31, 99, 129),
     ),
     "resumes at an unknown step": (
-        (*FAILED, (189, TRAINING, own("b", 0, 50, 189, origin=Origin.UNKNOWN))),
+        (*FAILED, (189, TRAINING, own("b", 0, 50, 189, origin=StepOrigin.UNKNOWN))),
         (50, 0, True, 31, 0, 148),
     ),
     "loses its coordinator with its last report": (
@@ -205,7 +205,7 @@ RESTARTS = {
         (
             *POLLED,
             (109, SUSPENDED, None),
-            (112, SUSPENDED, own("a", 0, 100, None, 0, Origin.NEW)),
+            (112, SUSPENDED, own("a", 0, 100, None, 0, StepOrigin.NEW)),
             (1109, PENDING, None),
             (1189, TRAINING, own("b", 80, 130, 1189)),
         ),
@@ -231,7 +231,7 @@ def test_suspension_is_counted_but_is_not_lost_time() -> None:
 def test_surviving_worker_gives_the_last_update_of_a_lost_control_server() -> None:
     ledger = after((4, STARTUP, None), (100, TRAINING, spent(91, 100, productive=90)), (150, RESTART, None))
     ledger = with_last_step(ledger, 0, 99, START + 150)
-    resumed = AttemptProgress(origin=Origin.RESUMED, first_step=90, resumed_from=90, step=120, seconds=29)
+    resumed = AttemptProgress(origin=StepOrigin.RESUMED, first_step=90, resumed_from=90, step=120, seconds=29)
     ledger = account(ledger, TRAINING, START + 200, TimeSpent.of_progress(resumed, None, START + 200, 1))
     assert (ledger.repeated_steps, ledger.latest.may_repeat_more, ledger.lost["restart"]) == (9, False, 63)
 

@@ -14,7 +14,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from paceline_core.lifecycle.in_place import Action
+from paceline_core.lifecycle.in_place import OrderAction
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.modes import MODES
 from paceline_core.spec import TrainingSpec
@@ -135,9 +135,9 @@ class History(RuleBasedStateMachine):
         received = self.scene.reports.get(pod.uid)
         if received is None or pod.order is None or pod.phase != "Running":
             return
-        if pod.order.action is Action.STOP and self.has_processes(pod):
+        if pod.order.action is OrderAction.STOP and self.has_processes(pod):
             self.scene.exits(pod.replica, 143)
-        elif pod.order.action is Action.START and pod.order.attempt > received.report.attempt:
+        elif pod.order.action is OrderAction.START and pod.order.attempt > received.report.attempt:
             assert not self.has_processes(pod), "no attempt starts beside the processes of another"
             self.scene.link(pod.replica)
 

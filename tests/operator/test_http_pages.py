@@ -13,14 +13,14 @@ from prometheus_client.registry import Collector
 
 from paceline_operator.observability import http_pages
 from paceline_operator.observability.metrics import Metrics
-from paceline_operator.watches.watch_health import Health
+from paceline_operator.watches.watch_health import OperatorHealth
 from tests.operator.api import Api, Operator, answer, run, running
 
 
 def test_operator_serves_on_ipv4_and_ipv6() -> None:
     async def main() -> list[int]:
         metrics = Metrics()
-        runner = await http_pages.serve(":0", metrics, Health(metrics))
+        runner = await http_pages.serve(":0", metrics, OperatorHealth(metrics))
         try:
             async with aiohttp.ClientSession() as session:
                 addresses = [f"[{a[0]}]:{a[1]}" if ":" in a[0] else f"{a[0]}:{a[1]}" for a in runner.addresses]
@@ -72,7 +72,7 @@ def test_slow_metrics_scrape_does_not_block_healthz() -> None:
     async def main() -> int:
         metrics = Metrics()
         metrics.registry.register(Many())
-        runner = await http_pages.serve("127.0.0.1:0", metrics, Health(metrics))
+        runner = await http_pages.serve("127.0.0.1:0", metrics, OperatorHealth(metrics))
         try:
             async with aiohttp.ClientSession(f"http://127.0.0.1:{runner.addresses[0][1]}") as session:
                 scrape = asyncio.ensure_future(session.get("/metrics"))

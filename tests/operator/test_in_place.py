@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from paceline_core.lifecycle import in_place as contract
-from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_operator.decisions.completion import RELEASE_SECONDS
 from paceline_operator.decisions.decide import decide
@@ -269,5 +269,5 @@ def test_pod_that_a_restart_would_break_takes_no_orders(
     raw["workers"]["template"]["spec"]["containers"][0] |= container
     pod = built_pod(a_subject(raw), Role.WORKER, 0, attempt=2, incarnation=0)
     order = Order.parse(pod["metadata"]["annotations"].get(labels.ORDER, ""))
-    assert order == (Order(action=Action.START, attempt=2) if takes_orders else None)
+    assert order == (Order(action=OrderAction.START, attempt=2) if takes_orders else None)
     assert (contract.FOLDER in variables(pod)) == takes_orders

@@ -10,13 +10,13 @@ from paceline_operator.decisions.decide import decide
 from paceline_operator.inputs.node_records import NodeRecord
 from paceline_operator.objects import owner_references
 from paceline_operator.scheduling.kueue import admission, request
-from paceline_operator.scheduling.kueue.admission import Request, Step
+from paceline_operator.scheduling.kueue.admission import QueueRequest, WorkloadAction
 from paceline_operator.scheduling.kueue.workload import Workload
 from tests.operator.api import KEY, Operator, run, running
 from tests.operator.builders import NOW, Scene, a_spec, a_subject, built_pod
 
 LABELS = {request.QUEUE_LABEL: "team"}
-REQUEST = Request("team", request.digest(a_subject(), LABELS))
+REQUEST = QueueRequest("team", request.digest(a_subject(), LABELS))
 ADMITTED = {"QuotaReserved": "QuotaReserved", "Admitted": "Admitted"}
 PREEMPTED = ADMITTED | {"Evicted": "Preempted"}
 
@@ -52,7 +52,7 @@ def true_conditions(workload):
 
 
 CASES = {  # training, request, its Workload's conditions -> reason for holding it, step or the conditions to store
-    "new": (observed("new"), REQUEST, None, "Queued", Step.CREATE),
+    "new": (observed("new"), REQUEST, None, "Queued", WorkloadAction.CREATE),
     "pending": (observed("stopped"), REQUEST, {}, "Queued", None),
     "reserved only": (observed("stopped"), REQUEST, {"QuotaReserved": "QuotaReserved"}, "Queued", None),
     "admitted": (observed("stopped"), REQUEST, ADMITTED, None, None),
@@ -79,22 +79,28 @@ CASES = {  # training, request, its Workload's conditions -> reason for holding 
     "no new one beside old pods": (observed("stopping"), REQUEST, None, "Queued", None),
     "scaled": (
         observed("running", workers=3),
-        Request("team", "other"),
+        QueueRequest("team", "other"),
         ADMITTED | {"PodsReady": "Started"},
         "Scaling",
         None,
     ),
     "relabelled while running": (
         observed("running"),
-        Request(None, "other"),
+        QueueRequest(None, "other"),
         ADMITTED | {"PodsReady": "Started"},
         None,
         None,
     ),
-    "relabelled while waiting": (observed("stopped"), Request("other", "other"), ADMITTED, "Queued", Step.DELETE),
-    "label removed": (observed("stopped"), Request(None, "other"), {}, "Queued", Step.DELETE),
-    "left the queue": (observed("stopped"), Request(None, "other"), None, None, None),
-    "suspended": (observed("stopped", runPolicy={"suspend": True}), REQUEST, ADMITTED, None, Step.DELETE),
+    "relabelled while waiting": (
+        observed("stopped"),
+        QueueRequest("other", "other"),
+        ADMITTED,
+        "Queued",
+        WorkloadAction.DELETE,
+    ),
+    "label removed": (observed("stopped"), QueueRequest(None, "other"), {}, "Queued", WorkloadAction.DELETE),
+    "left the queue": (observed("stopped"), QueueRequest(None, "other"), None, None, None),
+    "suspended": (observed("stopped", runPolicy={"suspend": True}), REQUEST, ADMITTED, None, WorkloadAction.DELETE),
     "created suspended": (observed("new", runPolicy={"suspend": True}), REQUEST, None, "Queued", None),
     "keeps quota while pods end": (observed("ending"), REQUEST, ADMITTED, None, None),
     "finished": (observed("ended"), REQUEST, ADMITTED, None, ADMITTED | {"Finished": "Succeeded"}),
@@ -242,7 +248,7 @@ def test_training_that_kueue_pins_to_a_broken_node_queues_again_without_it_until
     assert admission.hold(with_broken_node("running"), REQUEST, a_workload(ADMITTED)) is None
     assert admission.hold(with_broken_node("running"), REQUEST, pinned).reason == "LeavingBrokenNode"
     stopped = with_broken_node("stopped")
-    assert admission.next_step(stopped, REQUEST, pinned) is Step.DELETE
+    assert admission.next_step(stopped, REQUEST, pinned) is WorkloadAction.DELETE
 
     item = request.workload(a_subject(), {"labels": LABELS}, 0, admission.broken_nodes(stopped))
     item["metadata"]["creationTimestamp"] = text(NOW)
@@ -252,4 +258,4 @@ def test_training_that_kueue_pins_to_a_broken_node_queues_again_without_it_until
     waiting = replace(stopped, queued_without=again.waits_without, hold=admission.hold(stopped, REQUEST, again))
     assert decide(replace(waiting, now=NOW + 599)).state == stopped.state
     retried = replace(stopped, state=decide(replace(waiting, now=NOW + 600)).state)
-    assert admission.next_step(retried, REQUEST, again) is Step.DELETE
+    assert admission.next_step(retried, REQUEST, again) is WorkloadAction.DELETE

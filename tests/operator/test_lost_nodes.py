@@ -8,7 +8,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.reporting.timestamps import text
 from paceline_operator.decisions import bad_nodes, lost_nodes
 from paceline_operator.inputs import contacts, pod_view
-from paceline_operator.inputs.contacts import CONFIRM_SECONDS, Contacts, Probe
+from paceline_operator.inputs.contacts import CONFIRM_SECONDS, AddressProbe, Contacts
 from paceline_operator.inputs.node_records import EXCLUDED_SECONDS
 from paceline_operator.inputs.persisted_state import TRAINING, PersistedState
 from paceline_operator.inputs.pod_view import Trouble
@@ -48,7 +48,7 @@ class Nodes(Scene):
         """Let the witnesses probe, with failures for this long between the nodes for which `is_cut` is true."""
         node_of = {key: pod.node for pod in self.pods.values() for key in (pod.uid, pod.ip)}
         self.known["probes"] = [
-            Probe(uid, ip, self.now, self.now - seconds if is_cut(node_of[uid], node_of[ip]) else None)
+            AddressProbe(uid, ip, self.now, self.now - seconds if is_cut(node_of[uid], node_of[ip]) else None)
             for uid, ip in self.observed.contacts.to_probe()
         ]
         return self

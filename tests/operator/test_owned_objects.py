@@ -12,7 +12,7 @@ import paceline_credentials
 from paceline_operator.kubernetes_api.owned_objects import OwnedObjects
 from paceline_operator.objects import labels
 from paceline_operator.objects.pods import Subject
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from tests.operator.api import KEY, Api, Object, Operator, run, running
 from tests.support.cluster_trouble import explained
 from tests.support.operator_owned_objects import foreign
@@ -99,7 +99,7 @@ def test_changed_setting_updates_the_network_policy_once() -> None:
         api.create()
         await running(api, Operator(api_client))
         assert MONITORING not in sources(api)
-        new = Operator(api_client, Settings(metrics_from=(MONITORING,)))
+        new = Operator(api_client, OperatorConfig(metrics_from=(MONITORING,)))
         api.calls.clear()
         await new.reconcile()
         assert MONITORING in sources(api)
@@ -122,7 +122,7 @@ def test_refused_policy_update_is_reported_and_retried() -> None:
         await running(api, Operator(api_client))
         words = 'admission webhook "net" denied the request: ask the network team'
         api.refusals["networkpolicies"] = (403, "Forbidden", words)
-        operator = Operator(api_client, Settings(metrics_from=(MONITORING,)))
+        operator = Operator(api_client, OperatorConfig(metrics_from=(MONITORING,)))
         await operator.reconcile()
         assert (api.status()["phase"], api.status()["reason"]) == ("Running", "PodRefused")
         assert "did not change the NetworkPolicy digits (will retry)" in api.status()["message"]
@@ -284,7 +284,7 @@ def test_certificates_are_reissued_only_if_secret_is_gone(monkeypatch: pytest.Mo
     monkeypatch.setattr(paceline_credentials, "issue", lambda name, *more: issued.append(name) or issue(name, *more))
 
     async def test(api: Api, api_client: client.ApiClient) -> None:
-        owned = OwnedObjects(Operator(api_client).cluster, Settings())
+        owned = OwnedObjects(Operator(api_client).cluster, OperatorConfig())
         subject = Subject.of(api.create())
         for _ in range(3):
             await owned.create(subject)

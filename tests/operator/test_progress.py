@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline.diagnosis.reports.story import story_text
-from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.launch import Role
 from paceline_core.story import events
 from paceline_core.story.story import tell
@@ -122,7 +122,7 @@ def test_describe_splits_a_restart_by_its_worker_pods():
     scene = training.scene
     scene.state = replace(scene.state, delays={TRAINING: Delay(TRAINING, 2, scene.now + 1.75)})
     training.wait(0)
-    scene.add(Role.WORKER, 1, order=Order(action=Action.STOP, attempt=0))  # A standby pod has no process to stop.
+    scene.add(Role.WORKER, 1, order=Order(action=OrderAction.STOP, attempt=0))  # A standby pod has no process to stop.
     training.wait(0.25)
     scene.fail("worker-0")  # The coordinator stays in the failed attempt throughout.
     training.wait(0.25)

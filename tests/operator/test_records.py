@@ -104,7 +104,7 @@ def test_witnesses_get_the_events_and_the_status_shows_a_delay(monkeypatch, stra
 
     async def test(api, client):
         api.create(runPolicy={"backoffLimit": 0, "restartStrategy": strategy})
-        operator = Operator(client, replace(settings.Settings(), record=DEFAULTS))
+        operator = Operator(client, replace(settings.OperatorConfig(), record=DEFAULTS))
         await running(api, operator)
         names = {pod["metadata"]["uid"]: name.removeprefix(f"{KEY.name}-") for name, pod in api.pods.items()}
         assert in_place.ADDRESS in environment(api.pods["digits-worker-0"])

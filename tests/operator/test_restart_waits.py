@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline_core.failures.repetition import Repetition
-from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.launch import Role
 from paceline_operator import apply
 from paceline_operator.decisions.decide import decide
@@ -17,7 +17,7 @@ from tests.operator.builders import Scene, a_spec, a_subject
 from tests.operator.test_in_place import restarts, stops
 from tests.support.operator_decide import names, settle
 
-STANDBY = {"order": Order(action=Action.STOP, attempt=0), "phase": "Pending", "ready": False, "uid": "standby"}
+STANDBY = {"order": Order(action=OrderAction.STOP, attempt=0), "phase": "Pending", "ready": False, "uid": "standby"}
 
 
 def command_spec():
@@ -83,7 +83,7 @@ def test_standby_pod_joins_the_next_attempt_unless_it_has_failed(phase):
         assert (restarts(decision), names(decision)) == (["worker-0"], ["worker-1"])
     else:
         order = orders(scene, decision)["worker-1"]
-        assert (order.action, order.attempt, order.time) == (Action.START, 1, None), "it is timed as a new pod"
+        assert (order.action, order.attempt, order.time) == (OrderAction.START, 1, None), "it is timed as a new pod"
 
 
 @pytest.mark.parametrize(

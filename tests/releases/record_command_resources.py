@@ -13,7 +13,7 @@ from typing import Any
 
 from paceline_core.lifecycle.injection import Injection
 from paceline_operator.inputs.observed import DecisionSettings
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from tests.operator.api import KEY, Api, Operator, run, running
 
 INJECT_PACELINE = {"Command": "Auto", "CommandWithCopy": "Always"}
@@ -21,7 +21,7 @@ INJECT_PACELINE = {"Command": "Auto", "CommandWithCopy": "Always"}
 
 async def record(name: str, api: Api, client: Any) -> None:
     decisions = DecisionSettings(runtime=Injection("example/runtime:released"))
-    operator = Operator(client, Settings(decisions=decisions))
+    operator = Operator(client, OperatorConfig(decisions=decisions))
     settings = {"injectPaceline": INJECT_PACELINE[name], "security": {"transport": "Insecure"}}
     api.create(strategy="AllReduce", **settings)["spec"]["workers"]["launcher"] = "Command"
     await running(api, operator)

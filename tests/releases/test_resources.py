@@ -13,7 +13,7 @@ from kubernetes.aio import client
 
 from paceline_core.lifecycle.injection import Injection
 from paceline_operator.inputs.observed import DecisionSettings
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 from tests.operator.api import KEY, Api, Operator, answer, finished, run, words
 from tests.releases import FIXTURES, RELEASES
 from tests.releases.stored_runs import lost
@@ -24,7 +24,7 @@ REWRITTEN = ("message", "conditions", "goodput", "observability")  # Prose, and 
 COMMAND_JOBS = sorted((file.parents[1].name, file.stem) for file in FIXTURES.glob("*/resources/Command*.json"))
 # The number of pods with a copy of Paceline. In later releases, both workers have one, and the coordinator needs none.
 COPIES_IN_0_4_0 = {("2fecea2f", "Command"): 0, ("2fecea2f", "CommandWithCopy"): 3}
-UPGRADED = Settings(decisions=DecisionSettings(runtime=Injection("example/runtime:upgraded")))
+UPGRADED = OperatorConfig(decisions=DecisionSettings(runtime=Injection("example/runtime:upgraded")))
 
 
 def restore(api: Api, release: str, name: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import pytest
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
 from paceline.launch.results.pod_results import StoredResults
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.lifecycle.launch import RUN_ID, Role
 from tests.releases import FIXTURES
@@ -48,7 +48,7 @@ def test_released_working_directory_is_restored(storage: Path, tmp_path: Path, u
         pod, WorkingDirectory(folder, ()), resumes=True, is_terminating=lambda: False, on_change=lambda *_: None
     )
     variables = results.begin(pod)
-    results.save(State.STOPPED)
+    results.save(PodState.STOPPED)
 
     assert variables[RUN_ID] == FIRST_UID.replace("-", "")
     assert contents(folder) == WHOLE | {"best": "inherited"}

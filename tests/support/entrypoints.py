@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from paceline_core.lifecycle.in_place import RELEASE, Action, Exit, Order, Report
+from paceline_core.lifecycle.in_place import RELEASE, Exit, Order, OrderAction, Report
 from paceline_operator.objects import labels
 
 TERMINATED = 143
@@ -31,9 +31,9 @@ class Entrypoint:
         """Carry out the order in this version of its pod."""
         order = order_of(pod)
         assert order is not None
-        if self.report.exit is None and (order.action, order.attempt) == (Action.STOP, self.report.attempt):
+        if self.report.exit is None and (order.action, order.attempt) == (OrderAction.STOP, self.report.attempt):
             self.exits(TERMINATED, was_ordered=True)
-        elif order.action is Action.START and order.attempt > self.report.attempt:
+        elif order.action is OrderAction.START and order.attempt > self.report.attempt:
             assert self.report.exit is not None, "no attempt starts beside the processes of another"
             self._publish(Report(attempt=order.attempt))
 

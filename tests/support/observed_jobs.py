@@ -9,7 +9,7 @@ from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis.measurements import WorkerFacts
-from paceline_core.diagnosis.samples import Activity, Part
+from paceline_core.diagnosis.samples import Activity, StepPart
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
@@ -83,8 +83,8 @@ def record(rank, steps, slow=None):
     phases = {"forward": 1.0} if slow is None else {"forward": 0.6, "other": own, "wait": 0.4 - own}
     rows = [ReportedStep(n, n, 1e9 + n, phases.get("wait", 0), 1.0, phases, 0, True, "", between=own) for n in steps]
     lines = [
-        (Part.STEP, Activity.OPERATOR, ("train.py", 5, "main"), "", 1 - own),
-        (Part.BETWEEN, Activity.SCRIPT, ("train.py", 7, "main"), "", own),
+        (StepPart.STEP, Activity.OPERATOR, ("train.py", 5, "main"), "", 1 - own),
+        (StepPart.BETWEEN, Activity.SCRIPT, ("train.py", 7, "main"), "", own),
     ]
     samples = ReportedSamples(len(rows), len(rows), lines, [(("main",), 1.0)])
     return Record(rows, WorkerFacts(f"node-{rank // 2}"), samples, software=("cpu", "gloo", "2.8"))

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.status import Verdict
 from paceline_operator.decisions.decide import decide
@@ -19,7 +19,7 @@ TYPES = {"object": dict, "array": list, "string": str, "integer": int, "number":
 
 def time_spent(seconds: dict[str, float] | None, step: int, at: float | None, attempt: int = 0) -> TimeSpent:
     """Return the report of an attempt of paceline.distribute() that has begun at step 0."""
-    return TimeSpent(seconds, AttemptProgress(origin=Origin.STARTED_OVER, resumed_from=0, step=step), at, attempt)
+    return TimeSpent(seconds, AttemptProgress(origin=StepOrigin.STARTED_OVER, resumed_from=0, step=step), at, attempt)
 
 
 def status_of(

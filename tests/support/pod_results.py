@@ -10,7 +10,7 @@ from paceline.base.manifest.scripts import Script
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
 from paceline.launch.results.pod_results import PodResults, StoredResults
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.lifecycle.launch import RUN_ID, ProcessSettings, Role
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -69,7 +69,7 @@ class Pod:
         self.results.store_changes(math.inf)
         return self
 
-    def ends(self, state=State.SUCCEEDED, **more):
+    def ends(self, state=PodState.SUCCEEDED, **more):
         self.outcome = self.results.save(state, **more)
         return self
 

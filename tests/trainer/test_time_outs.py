@@ -18,7 +18,7 @@ from paceline.training.backends.all_reduce.diagnosis import RingDiagnosis
 from paceline.training.backends.all_reduce.member import RingMember
 from paceline.training.backends.parameter_server.server.gradient_norm import NORM, Norms
 from paceline.training.backends.parameter_server.server.outcomes import waited_for
-from paceline.training.control.gathering import Call, Gathering
+from paceline.training.control.gathering import GatherCall, Gathering
 from paceline.training.control.key_value_store import KeyValueStore
 from paceline.training.control.membership import Membership
 from paceline.training.control.messages import RingAnswer
@@ -112,7 +112,9 @@ def raised(what: Callable[[], object]) -> str:
 
 
 def no_gathering() -> None:
-    Gathering(Membership(2, START_LIMIT), STEP_LIMIT, lambda _: None).gather(0, Call(0, 0), "paceline.mean", "1", THERE)
+    Gathering(Membership(2, START_LIMIT), STEP_LIMIT, lambda _: None).gather(
+        0, GatherCall(0, 0), "paceline.mean", "1", THERE
+    )
 
 
 def waits() -> None:

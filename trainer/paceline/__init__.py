@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from paceline.diagnosis.probe.step_rows import LastStep
     from paceline.training.data.data_parallel import DataParallel
-    from paceline.training.worker.training import Training
+    from paceline.training.worker.training import WorkerTraining
     from paceline_core.lifecycle.launch import ProcessSettings
 
     Model = TypeVar("Model", bound=torch.nn.Module)
@@ -574,10 +574,10 @@ def _launch() -> ProcessSettings | None:
 
 
 @cache
-def _training() -> Training | None:
+def _training() -> WorkerTraining | None:
     launch = _launch()
     if launch is None:
         return None
-    from paceline.training.worker.training import Training
+    from paceline.training.worker.training import WorkerTraining
 
-    return Training(launch)
+    return WorkerTraining(launch)

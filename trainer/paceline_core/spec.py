@@ -23,7 +23,7 @@ from paceline_core.manifest.pod_template import (
     training_part,
     trains,
 )
-from paceline_core.manifest.record_policy import Record
+from paceline_core.manifest.record_policy import RecordPolicy
 from paceline_core.manifest.results_policy import Results
 from paceline_core.manifest.run_policy import KEEPING_GRACE_SECONDS, KEEPING_NEEDS_RING, RunPolicy
 from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Open, Strict
@@ -409,7 +409,7 @@ class TrainingSpec(Strict):
     results: Results | None = Field(
         default=None, description="Keep the final weights and the script's files, in a cluster. Default: none are kept."
     )
-    record: Record | None = Field(
+    record: RecordPolicy | None = Field(
         default=None, description="Keep logs and incidents, in a cluster. Default: in the training's storage, if any."
     )
     observability: Observability = Field(default=Observability(), description="Exported metrics.")

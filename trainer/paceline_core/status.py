@@ -17,7 +17,7 @@ from paceline_core import modes
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.findings import Finding
 from paceline_core.diagnosis.health import HealthWarning, with_reported
 from paceline_core.diagnosis.memory import MemoryStatus
@@ -247,7 +247,7 @@ class Document(Lenient, kw_only=True):
     @property
     def has_own_steps(self) -> bool:
         """Return False if the steps count from the start of this attempt, because the script's own are unknown."""
-        return self.progress is None or self.progress.origin != Origin.UNKNOWN
+        return self.progress is None or self.progress.origin != StepOrigin.UNKNOWN
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""

@@ -27,7 +27,7 @@ class RotationStep(StrEnum):
 
 
 @dataclass(frozen=True)
-class Period:
+class Validity:
     """The creation and expiry times of a CA and of the certificates that it signs, in Unix time."""
 
     made: float
@@ -43,7 +43,7 @@ class Period:
 class Trusted:
     """The trusted CAs, oldest first. `signer` is the index of the CA whose certificates are in use."""
 
-    authorities: tuple[Period, ...]
+    authorities: tuple[Validity, ...]
     signer: int
 
     @property
@@ -75,7 +75,7 @@ def next_step(trusted: Trusted, now: float, spread: float, may_sign: bool) -> tu
 
 
 @dataclass(frozen=True)
-class Change:
+class RotationChange:
     """A change to write: the CA bundle for all replicas and, on renewal, each replica's new files."""
 
     step: RotationStep
@@ -96,7 +96,7 @@ class Rotation:
         self._spread = spread
         self._next: Authority | None = None
 
-    def look(self, authorities: bytes, certificate: bytes, now: float) -> tuple[Change | None, float]:
+    def look(self, authorities: bytes, certificate: bytes, now: float) -> tuple[RotationChange | None, float]:
         """Return the change to write now, if any, and the Unix time of the next check. Raises ValueError.
 
         `authorities` is the current CA bundle, and `certificate` is any replica's current certificate. A change that
@@ -116,9 +116,9 @@ class Rotation:
         kept = [ca for ca, period in zip(existing[:last], trusted.authorities[:last], strict=True) if now < period.ends]
         bundle = b"".join(map(_pem, kept))
         if step is RotationStep.FORGET or self._next is None:
-            return Change(step, bundle, {}), now
+            return RotationChange(step, bundle, {}), now
         issued = self._next.issue(self._servers, self._workers) if step is RotationStep.RENEW else {}
-        return Change(step, bundle + self._next.pem, issued), now
+        return RotationChange(step, bundle + self._next.pem, issued), now
 
 
 def _trusted(authorities: list[x509.Certificate], certificate: x509.Certificate) -> Trusted:
@@ -128,8 +128,8 @@ def _trusted(authorities: list[x509.Certificate], certificate: x509.Certificate)
     return Trusted(tuple(map(_period, authorities)), signers[-1])
 
 
-def _period(certificate: x509.Certificate) -> Period:
-    return Period((certificate.not_valid_before_utc + EARLY).timestamp(), certificate.not_valid_after_utc.timestamp())
+def _period(certificate: x509.Certificate) -> Validity:
+    return Validity((certificate.not_valid_before_utc + EARLY).timestamp(), certificate.not_valid_after_utc.timestamp())
 
 
 def _pem(certificate: x509.Certificate) -> bytes:

@@ -6,7 +6,7 @@ from paceline_core.failures.ends import End
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.reporting.timestamps import whole
 from paceline_operator.decisions import node_penalties
-from paceline_operator.decisions.node_penalties import Evidence, Finding
+from paceline_operator.decisions.node_penalties import NodeEvidence, NodeFinding
 from paceline_operator.inputs import node_records, pod_ends
 from paceline_operator.inputs.node_records import EXCLUDED_SECONDS, NodeRecord
 from paceline_operator.inputs.observed import Observed
@@ -53,11 +53,11 @@ def after_report(observed: Observed, state: PersistedState) -> PersistedState:
     elif state.slow_pod is None or state.slow_pod.uid != slow.uid:
         state = replace(state, slow_pod=SlowPod(slow.uid, whole(observed.reported_at)))
     elif _has_lasted(observed, state):
-        straggler = Finding.of(slow, _slowness(observed, slow))
+        straggler = NodeFinding.of(slow, _slowness(observed, slow))
     stalled = _workers(observed, observed.hung)
     if not (stalled or straggler):
         return state
-    return node_penalties.applied(Evidence(replace(observed, state=state), stalled=stalled, straggler=straggler))
+    return node_penalties.applied(NodeEvidence(replace(observed, state=state), stalled=stalled, straggler=straggler))
 
 
 def straggler_to_replace(observed: Observed) -> End | None:

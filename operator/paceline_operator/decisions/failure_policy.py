@@ -35,7 +35,7 @@ from paceline_operator.decisions import (
     slow_starts,
 )
 from paceline_operator.decisions.decision import Decision, finish
-from paceline_operator.decisions.node_penalties import Evidence
+from paceline_operator.decisions.node_penalties import NodeEvidence
 from paceline_operator.inputs import pod_ends
 from paceline_operator.inputs.contacts import CONFIRM_SECONDS
 from paceline_operator.inputs.observed import Observed, failed_on_its_own
@@ -241,7 +241,7 @@ def _record(observed: Observed, verdicts: Sequence[Verdict], failed: Sequence[En
     verdicts = [replace(each, cause=bad_hardware.worded(observed, each.cause, failed)) for each in verdicts]
     first = verdicts[0]
     observed = replace(
-        observed, state=node_penalties.applied(Evidence(observed, failed, first.action is Action.RESTART))
+        observed, state=node_penalties.applied(NodeEvidence(observed, failed, first.action is Action.RESTART))
     )
     failures = [_failure(observed, verdict) for verdict in verdicts]
     state = observed.state.failed(failures, observed.pods)

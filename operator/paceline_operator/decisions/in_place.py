@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 
 from paceline_core.failures.ends import QUARANTINED, End
 from paceline_core.lifecycle import recovery
-from paceline_core.lifecycle.in_place import Action, Report
+from paceline_core.lifecycle.in_place import OrderAction, Report
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.run_policy import RestartStrategy
@@ -132,7 +132,7 @@ def standby_pods(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Role, i
 
 def has_failed_again(pod: Pod) -> bool:
     """Return True if a pod has restarted in place, and its processes have then failed without being ordered to stop."""
-    has_restarted = pod.order is not None and pod.order.action is Action.START and pod.order.time is not None
+    has_restarted = pod.order is not None and pod.order.action is OrderAction.START and pod.order.time is not None
     return has_restarted and pod.waits and pod.phase == "Failed" and not pod.halted
 
 
@@ -147,10 +147,10 @@ def _is_healthy(observed: Observed, pod: Pod) -> bool:
         # If its processes still run, it was recorded as cut off, late or slow, which a restart would not cure.
         own = (f for f in observed.state.failures if f.uid == pod.uid and f.attempt == pod.attempt)
         return pod.waits and any(f.scope == TRAINING and f.reason != QUARANTINED for f in own) and not pod.halted
-    return pod.waits or (pod.phase == "Running" and not _is_overdue(observed, pod, Action.STOP))
+    return pod.waits or (pod.phase == "Running" and not _is_overdue(observed, pod, OrderAction.STOP))
 
 
-def _is_overdue(observed: Observed, pod: Pod, action: Action) -> bool:
+def _is_overdue(observed: Observed, pod: Pod, action: OrderAction) -> bool:
     order = pod.order
     if order is None or order.action is not action or order.time is None:
         return False
@@ -160,7 +160,7 @@ def _is_overdue(observed: Observed, pod: Pod, action: Action) -> bool:
 
 def timed_out(observed: Observed, pod: Pod) -> End | None:
     """Return an `End` for a pod that has not restarted its processes for the current attempt in time, or None."""
-    if not (pod.is_restarting and _is_overdue(observed, pod, Action.START)):
+    if not (pod.is_restarting and _is_overdue(observed, pod, OrderAction.START)):
         return None
     message = f"{pod.replica} did not restart its processes within {ORDER_SECONDS:g} s, so its pod is recreated"
     return End(pod.replica, RESTART_TIMED_OUT, message, is_disruption=True)
@@ -172,7 +172,7 @@ def to_stop(observed: Observed, kept: Sequence[Pod]) -> tuple[tuple[Pod, float],
     orders = []
     for pod in kept:
         grace = worker_grace if pod.is_worker else _server_grace(observed.spec)
-        is_ordered = pod.order is not None and pod.order.action is Action.STOP and pod.order.grace <= grace
+        is_ordered = pod.order is not None and pod.order.action is OrderAction.STOP and pod.order.grace <= grace
         if not (is_idle(pod) or is_ordered):
             orders.append((pod, grace))
     return tuple(orders)
@@ -190,7 +190,7 @@ def stop_for_results(observed: Observed, pods: Sequence[Pod]) -> tuple[list[Pod]
     linked = (p for p in pods if p.is_worker and p.uid in observed.linked and p.terminating is None)
     spared = [p for p in linked if observed.is_transferring(p) or not is_late]
     running = (p for p in spared if not (is_idle(p) or observed.is_transferring(p)))
-    return spared, tuple((p, grace) for p in running if p.order is None or p.order.action is not Action.STOP)
+    return spared, tuple((p, grace) for p in running if p.order is None or p.order.action is not OrderAction.STOP)
 
 
 def has_lost_peer(observed: Observed) -> bool:

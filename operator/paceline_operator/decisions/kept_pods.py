@@ -3,7 +3,7 @@
 Such a pod waits as it would for a restart in place, because the operator does not release it until the time is over.
 """
 
-from paceline_core.lifecycle.in_place import Action
+from paceline_core.lifecycle.in_place import OrderAction
 from paceline_core.spec import TrainingSpec
 from paceline_operator.decisions import in_place
 from paceline_operator.inputs.observed import Observed
@@ -30,5 +30,5 @@ def of(observed: Observed) -> list[Pod]:
 def stop_orders(observed: Observed) -> tuple[tuple[Pod, float], ...]:
     """Return (pod, grace period) for each kept pod whose processes have yet to be told to stop."""
     running = (pod for pod in of(observed) if not in_place.is_idle(pod))
-    untold = (pod for pod in running if pod.order is None or pod.order.action is not Action.STOP)
+    untold = (pod for pod in running if pod.order is None or pod.order.action is not OrderAction.STOP)
     return tuple((pod, observed.spec.grace_seconds) for pod in untold)

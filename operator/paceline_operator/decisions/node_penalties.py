@@ -48,7 +48,7 @@ class Penalty(Enum):
     BROKEN = "New workers may not use it.", "Until one has waited for `startTimeoutSeconds`; then it is avoided"
 
 
-class Finding(NamedTuple):
+class NodeFinding(NamedTuple):
     """A node to which a rule applies. `pod_id` is the `run_id` of the pod that had the trouble."""
 
     node: str
@@ -57,20 +57,20 @@ class Finding(NamedTuple):
     sighting: Sighting | None = None
 
     @classmethod
-    def of(cls, pod: Pod, message: str, sighting: Sighting | None = None) -> "Finding":
+    def of(cls, pod: Pod, message: str, sighting: Sighting | None = None) -> "NodeFinding":
         """Return the finding for the node of a pod."""
         return cls(pod.node, pod.run_id, message, sighting)
 
 
 @dataclass(frozen=True)
-class Evidence:
+class NodeEvidence:
     """New facts about a training's pods: failures that were seen together, or the contents of a report."""
 
     observed: Observed
     failed: Sequence[End] = ()
     restarts_all: bool = False
     stalled: Sequence[Pod] = ()
-    straggler: Finding | None = None  # One that has lasted.
+    straggler: NodeFinding | None = None  # One that has lasted.
 
     def pod(self, end: End) -> Pod:
         """Return the pod that has failed."""
@@ -86,15 +86,15 @@ class Evidence:
         return {each.name: each.sighting for each in records if each.sighting and each.sighting.symptom == symptom}
 
 
-class Rule(NamedTuple):
+class NodeRule(NamedTuple):
     """One row of the table. `evidence` is a phrase for the manual."""
 
     evidence: str
-    find: Callable[[Evidence], Iterator[Finding]]
+    find: Callable[[NodeEvidence], Iterator[NodeFinding]]
     penalty: Penalty
 
 
-def _lone_failure(evidence: Evidence) -> Iterator[tuple[Pod, End]]:
+def _lone_failure(evidence: NodeEvidence) -> Iterator[tuple[Pod, End]]:
     """Yield the first failure that its node may have caused, unless there are such failures on several nodes."""
     suspects = [(evidence.pod(end), end) for end in evidence.failed if _is_suspicious(evidence.observed, end)]
     if len({pod.node for pod, _ in suspects}) == 1:
@@ -109,36 +109,36 @@ def _is_suspicious(observed: Observed, end: End) -> bool:
     return end.reason in SUSPICIOUS and is_retried and not (end.is_victim or names_another or is_of_hardware)
 
 
-def _crash(evidence: Evidence) -> Iterator[Finding]:
+def _crash(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for pod, end in _lone_failure(evidence):
         if end.reason != QUARANTINED and symptoms.origin(end.process) is not Origin.USUALLY_A_BUG:
-            yield Finding.of(pod, f"{pod.replica} failed ({end.reason})")
+            yield NodeFinding.of(pod, f"{pod.replica} failed ({end.reason})")
 
 
-def _quarantine(evidence: Evidence) -> Iterator[Finding]:
+def _quarantine(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for pod, end in _lone_failure(evidence):
         if end.reason == QUARANTINED:
-            yield Finding.of(pod, f"{pod.replica} failed ({end.reason})")
+            yield NodeFinding.of(pod, f"{pod.replica} failed ({end.reason})")
 
 
-def _stall(evidence: Evidence) -> Iterator[Finding]:
+def _stall(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     if len({pod.node for pod in evidence.stalled}) == 1:
-        yield Finding.of(evidence.stalled[0], f"{evidence.stalled[0].replica} stalled")
+        yield NodeFinding.of(evidence.stalled[0], f"{evidence.stalled[0].replica} stalled")
 
 
-def _straggler(evidence: Evidence) -> Iterator[Finding]:
+def _straggler(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     if evidence.straggler is not None:
         yield evidence.straggler
 
 
-def _likely_bug(evidence: Evidence) -> Iterator[Finding]:
+def _likely_bug(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for pod, end in _lone_failure(evidence):
         if symptoms.origin(end.process) is Origin.USUALLY_A_BUG:
             sighting = Sighting(end.process.symptom, pod.replica, end.step or 0)
-            yield Finding.of(pod, f"{pod.replica} failed ({end.reason})", sighting)
+            yield NodeFinding.of(pod, f"{pod.replica} failed ({end.reason})", sighting)
 
 
-def _bug_follows_worker(evidence: Evidence) -> Iterator[Finding]:
+def _bug_follows_worker(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for found in _likely_bug(evidence):
         assert found.sighting is not None, "it is remembered"
         for node, earlier in evidence.sightings(found.sighting.symptom).items():
@@ -146,7 +146,7 @@ def _bug_follows_worker(evidence: Evidence) -> Iterator[Finding]:
                 yield found._replace(node=node)
 
 
-def _bug_follows_node(evidence: Evidence) -> Iterator[Finding]:
+def _bug_follows_node(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for found in _likely_bug(evidence):
         assert found.sighting is not None, "it is remembered"
         earlier = evidence.sightings(found.sighting.symptom)
@@ -155,43 +155,43 @@ def _bug_follows_node(evidence: Evidence) -> Iterator[Finding]:
             yield found._replace(message="the same error of a GPU occurred twice, at different steps")
 
 
-def _hardware_faults(evidence: Evidence) -> Iterator[Finding]:
+def _hardware_faults(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for end in (end for end in evidence.failed if end.is_hardware):
         why = symptoms.meaning(end.process) if symptoms.origin(end.process) else "its node is marked as broken"
-        yield Finding.of(evidence.pod(end), f"{end.replica} failed: {why}")
+        yield NodeFinding.of(evidence.pod(end), f"{end.replica} failed: {why}")
 
 
-def _hardware_fault(evidence: Evidence) -> Iterator[Finding]:
+def _hardware_fault(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     marked = evidence.marked()
     return (each for each in _hardware_faults(evidence) if each.node in marked or not marked)
 
 
-def _fault_beside_mark(evidence: Evidence) -> Iterator[Finding]:
+def _fault_beside_mark(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     marked = evidence.marked()
     return (each for each in _hardware_faults(evidence) if marked and each.node not in marked)
 
 
-def _mark(evidence: Evidence) -> Iterator[Finding]:
+def _mark(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for node, pod in evidence.marked().items() if evidence.restarts_all else ():
-        yield Finding.of(pod, f"a health checker has set {evidence.observed.marks[node]}")
+        yield NodeFinding.of(pod, f"a health checker has set {evidence.observed.marks[node]}")
 
 
-def _ends_of_transfer(evidence: Evidence) -> list[Pod]:
+def _ends_of_transfer(evidence: NodeEvidence) -> list[Pod]:
     has_own_failure = not all(end.is_victim for end in evidence.failed)
     return [] if has_own_failure else bad_hardware.failed_transfer(evidence.observed, evidence.failed)
 
 
-def _second_transfer(evidence: Evidence) -> Iterator[Finding]:
+def _second_transfer(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     again = [pod for pod in _ends_of_transfer(evidence) if pod.node in evidence.sightings(BROKEN_LINK.name)]
-    return (Finding.of(pod, f"transfers of {pod.replica} failed twice") for pod in again[:1])
+    return (NodeFinding.of(pod, f"transfers of {pod.replica} failed twice") for pod in again[:1])
 
 
-def _first_transfer(evidence: Evidence) -> Iterator[Finding]:
+def _first_transfer(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     for pod in () if any(_second_transfer(evidence)) else _ends_of_transfer(evidence):
-        yield Finding.of(pod, f"a transfer of {pod.replica} failed", Sighting(BROKEN_LINK.name, pod.replica))
+        yield NodeFinding.of(pod, f"a transfer of {pod.replica} failed", Sighting(BROKEN_LINK.name, pod.replica))
 
 
-def _silence(evidence: Evidence) -> Iterator[Finding]:
+def _silence(evidence: NodeEvidence) -> Iterator[NodeFinding]:
     """Find the lost or cut-off nodes that Kubernetes has yet to notice, and so would still use."""
     observed = evidence.observed
     for end in evidence.failed if len(observed.contacts.nodes) > 1 else ():
@@ -199,42 +199,44 @@ def _silence(evidence: Evidence) -> Iterator[Finding]:
         is_cut_off = end.reason in (NODE_LOST, WORKER_LOST) and pod.runs and pod.node not in observed.contacts.reached
         is_noticed = pod.unreachable or pod.node in observed.unreachable_nodes
         if (is_cut_off or end.reason == LINK_BROKEN) and not is_noticed:
-            yield Finding.of(pod, end.message)
+            yield NodeFinding.of(pod, end.message)
 
 
 RULES = (
-    Rule(
+    NodeRule(
         "A pod fails, and no other node has a failure of its own. A kill for memory does not count.",
         _crash,
         Penalty.STRIKE,
     ),
-    Rule("Only its workers hang.", _stall, Penalty.STRIKE),
-    Rule("A worker is quarantined for non-finite gradients.", _quarantine, Penalty.AVOID),
-    Rule("A worker stays the straggler for 10 minutes, or as `replaceStragglers` says.", _straggler, Penalty.AVOID),
-    Rule("An illegal memory access, a device-side assertion or a lack of GPU memory.", _likely_bug, Penalty.SUSPECT),
-    Rule("That error recurs there, at another step.", _bug_follows_node, Penalty.AVOID),
-    Rule("That error follows the worker to another node.", _bug_follows_worker, Penalty.CLEAR),
-    Rule(
+    NodeRule("Only its workers hang.", _stall, Penalty.STRIKE),
+    NodeRule("A worker is quarantined for non-finite gradients.", _quarantine, Penalty.AVOID),
+    NodeRule("A worker stays the straggler for 10 minutes, or as `replaceStragglers` says.", _straggler, Penalty.AVOID),
+    NodeRule(
+        "An illegal memory access, a device-side assertion or a lack of GPU memory.", _likely_bug, Penalty.SUSPECT
+    ),
+    NodeRule("That error recurs there, at another step.", _bug_follows_node, Penalty.AVOID),
+    NodeRule("That error follows the worker to another node.", _bug_follows_worker, Penalty.CLEAR),
+    NodeRule(
         "It stops answering while the training makes no steps, or cannot reach another node.", _silence, Penalty.EXCLUDE
     ),
-    Rule(
+    NodeRule(
         "An uncorrectable ECC or NVLink error, a failed access to a peer's memory, a GPU that is lost, busy or not "
         "initialized, or any failure on a marked node. The reason is `HardwareFault`.",
         _hardware_fault,
         Penalty.BROKEN,
     ),
-    Rule(
+    NodeRule(
         "Such an error while only another node is marked, because a fault can surface on peers.",
         _fault_beside_mark,
         Penalty.AVOID,
     ),
-    Rule("It is marked when all processes restart.", _mark, Penalty.BROKEN),
-    Rule("It is one end of an InfiniBand transfer that fails with status 12.", _first_transfer, Penalty.SUSPECT),
-    Rule("It is one end of a second such transfer.", _second_transfer, Penalty.BROKEN),
+    NodeRule("It is marked when all processes restart.", _mark, Penalty.BROKEN),
+    NodeRule("It is one end of an InfiniBand transfer that fails with status 12.", _first_transfer, Penalty.SUSPECT),
+    NodeRule("It is one end of a second such transfer.", _second_transfer, Penalty.BROKEN),
 )
 
 
-def applied(evidence: Evidence) -> PersistedState:
+def applied(evidence: NodeEvidence) -> PersistedState:
     """Return the state with the penalties that follow from the evidence."""
     observed = evidence.observed
     records = observed.state.nodes
@@ -246,7 +248,7 @@ def applied(evidence: Evidence) -> PersistedState:
 
 
 def _penalized(
-    records: Sequence[NodeRecord], found: Finding, penalty: Penalty, observed: Observed
+    records: Sequence[NodeRecord], found: NodeFinding, penalty: Penalty, observed: Observed
 ) -> tuple[NodeRecord, ...]:
     limit = observed.spec.run_policy.max_avoided_nodes
     new = NodeRecord(found.node, 0, found.pod_id, found.message)

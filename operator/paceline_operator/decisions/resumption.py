@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from paceline_core.diagnosis.attempt_progress import AttemptProgress
-from paceline_core.diagnosis.ledger import Ledger, Start
+from paceline_core.diagnosis.ledger import Ledger, ScriptStart
 from paceline_core.failures import ends
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.checkpoint_policy import Resume
@@ -16,7 +16,7 @@ from paceline_core.status import CheckpointStatus
 from paceline_core.story import wording
 from paceline_operator.inputs import pod_ends, training_answer
 from paceline_operator.inputs.observed import Observed
-from paceline_operator.inputs.status_parts import Checkpoint
+from paceline_operator.inputs.status_parts import CheckpointFigures
 from paceline_operator.inputs.training_answer import TrainingProgress
 
 Object = dict[str, Any]
@@ -62,7 +62,7 @@ def figures(observed: Observed, progress: TrainingProgress | None, before: Mappi
     if reported is None:
         kept = _checkpoint(before)
         return {"checkpoint": status_fields.write(replace(kept, transfer=None))} if "checkpoint" in before else {}
-    checkpoint = Checkpoint(
+    checkpoint = CheckpointFigures(
         step=reported.step,
         time=None if reported.time is None else text(reported.time),
         updates_since=reported.updates_since,
@@ -98,7 +98,7 @@ def this_attempt(progress: TrainingProgress | None, status: Mapping[str, Any], a
     """Return the note on where it began, to append to a running training's message."""
     if (step := _checkpoint(status).resumed_from) is not None:
         return f"; this attempt resumed from the checkpoint at step {step}"
-    start: AttemptProgress | Start | None = progress.attempt if progress else None
+    start: AttemptProgress | ScriptStart | None = progress.attempt if progress else None
     if progress is None and "goodput" in status:
         latest = Ledger.from_status(status["goodput"]).latest
         start = latest if latest is not None and latest.attempt == attempt else None
@@ -107,5 +107,5 @@ def this_attempt(progress: TrainingProgress | None, status: Mapping[str, Any], a
     return f"; this attempt {began}" if began else ""
 
 
-def _checkpoint(status: Mapping[str, Any]) -> Checkpoint:
-    return status_fields.read(Checkpoint, status.get("checkpoint", {}))
+def _checkpoint(status: Mapping[str, Any]) -> CheckpointFigures:
+    return status_fields.read(CheckpointFigures, status.get("checkpoint", {}))

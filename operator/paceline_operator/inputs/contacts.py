@@ -23,7 +23,7 @@ TARGETS = 8
 
 
 @dataclass(frozen=True)
-class Probe:
+class AddressProbe:
     """The latest result of one pod's probes of an address. Times are on the operator's clock."""
 
     witness: str  # The pod's UID.
@@ -52,7 +52,9 @@ class Contacts:
     `linked` holds the UIDs of the pods that answer the operator.
     """
 
-    def __init__(self, pods: Sequence[Pod], linked: Collection[str], probes: Sequence[Probe], now: float) -> None:
+    def __init__(
+        self, pods: Sequence[Pod], linked: Collection[str], probes: Sequence[AddressProbe], now: float
+    ) -> None:
         self._pods = pods
         self._linked = linked
         self._probes = [probe for probe in probes if probe.at >= now - FRESH_SECONDS]
@@ -84,7 +86,7 @@ class Contacts:
         Such a node answers neither the operator nor any witness, and either a probe of it has failed or Kubernetes
         reports it as unreachable.
         """
-        failures = defaultdict[str, list[Probe]](list)
+        failures = defaultdict[str, list[AddressProbe]](list)
         for _, target, probe in self._results:
             failures[target].append(probe)
         silent = {}
@@ -126,7 +128,7 @@ class Contacts:
         return [(witness.uid, pod.ip) for witness, pod in targets if pod is not witness and pod.ip]
 
     @cached_property
-    def _results(self) -> list[tuple[str, str, Probe]]:
+    def _results(self) -> list[tuple[str, str, AddressProbe]]:
         """Return the recent probes, each with the node that sent it and the node that it targeted."""
         if not self._probes:
             return []

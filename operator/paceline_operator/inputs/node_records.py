@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
-from paceline_core.reporting.status_fields import ALWAYS, Stored, Time
+from paceline_core.reporting.status_fields import ALWAYS, InStatus, Time
 
 AVOIDED_STRIKES = 2  # A node is avoided once this many pods have had trouble on it.
 KEPT_SUSPECTS = 8  # Nodes with fewer strikes that are remembered.
@@ -29,13 +29,13 @@ class NodeRecord:
 
     name: Annotated[str, "The node's name."]
     strikes: Annotated[int, "Pods that failed or stalled on it. A quarantine or a lasting straggler counts twice."]
-    is_avoided: Annotated[bool, "Whether new pods avoid it.", Stored(name="avoided")] = field(init=False)
+    is_avoided: Annotated[bool, "Whether new pods avoid it.", InStatus(name="avoided")] = field(init=False)
     # This is a `run_id`, so that a pod that hangs and then fails counts once.
     uid: Annotated[str, "The pod of the latest strike, and its attempt after the first."]
     message: Annotated[str, "What happened to that pod."]
     excluded_until: Annotated[Time, "Until this time, new pods may not use it, because it was given up."] = 0.0
     is_broken: Annotated[
-        bool, "Whether new workers may not use it, because of its hardware.", Stored(name="broken")
+        bool, "Whether new workers may not use it, because of its hardware.", InStatus(name="broken")
     ] = False
     sighting: Annotated[Sighting | None, "Its latest error that is held against it only if it recurs there."] = None
 

@@ -17,7 +17,7 @@ from paceline_core.manifest.results_policy import Outcome
 from paceline_core.manifest.role_templates import Templates
 from paceline_core.spec import TrainingSpec
 from paceline_operator.inputs import termination_message
-from paceline_operator.inputs.contacts import Contacts, Probe
+from paceline_operator.inputs.contacts import AddressProbe, Contacts
 from paceline_operator.inputs.persisted_state import EndedServers, PersistedState
 from paceline_operator.inputs.pod_view import ContainerExit, Pod, Trouble
 from paceline_operator.objects import labels
@@ -61,7 +61,7 @@ class Observed:
     slowest: int | None = None  # The rank that it reports as slow, for a cause that a machine can have.
     linked: frozenset[str] = frozenset()  # UIDs of the pods whose entrypoints report to the operator.
     was_linked: frozenset[str] = frozenset()  # Those that have ever reported to this operator.
-    probes: Sequence[Probe] = ()
+    probes: Sequence[AddressProbe] = ()
     record: RecordPlan | None = None
     record_states: Mapping[str, RecordState] = field(default_factory=dict)  # By the UID of the pod that reports it.
     tolerating: frozenset[Role] = frozenset()  # Roles whose template has its own toleration for an unreachable node.

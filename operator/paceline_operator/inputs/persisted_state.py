@@ -12,7 +12,7 @@ from paceline_core.lifecycle.injection import Injection
 from paceline_core.manifest.role_templates import Templates
 from paceline_core.reporting import status_fields
 from paceline_core.reporting.number_ranges import numbers, ranges
-from paceline_core.reporting.status_fields import ALWAYS, Stored, StoredAs, Time, keyed_by
+from paceline_core.reporting.status_fields import ALWAYS, InStatus, StoredAs, Time, keyed_by
 from paceline_core.reporting.timestamps import whole
 from paceline_core.spec import MAX_WORKERS
 from paceline_core.story.events import FAILURES_IN_STATUS
@@ -41,7 +41,7 @@ class Delay:
     scope: Annotated[
         str,
         "`training`, or the replicas with the same backoff, such as worker-3 or worker-3-7,9.",
-        Stored(schema={"pattern": f"^(training|[a-z]+-{RANGES})$"}),
+        InStatus(schema={"pattern": f"^(training|[a-z]+-{RANGES})$"}),
     ]
     count: Annotated[int, "Number of consecutive failures."]
     until: Annotated[Time, "When the backoff ends."]
@@ -100,7 +100,7 @@ def _scopes(written: str) -> Iterable[str]:
     return [f"{role}-{ordinal}" for ordinal in sorted(_ordinals(ordinals))]
 
 
-Ranges = Annotated[str, Stored(schema={"pattern": f"^({RANGES})?$"})]
+Ranges = Annotated[str, InStatus(schema={"pattern": f"^({RANGES})?$"})]
 Ordinals = Annotated[frozenset[int], StoredAs(Ranges, _ordinals, ranges)]
 RestartsByKind = Annotated[Mapping[str, Annotated[int, "Number of restarts."]], "By kind of failure."]
 
@@ -112,7 +112,7 @@ class EndedServers:
     ordinals: Annotated[Ordinals, "Their ordinals, for example 0-1."] = frozenset()
     time: Annotated[Time, "When the last of them ended."] = 0.0
     message: Annotated[
-        str, "The first one's final summary, kept in case its pod is removed.", Stored(name="terminationMessage")
+        str, "The first one's final summary, kept in case its pod is removed.", InStatus(name="terminationMessage")
     ] = ""
 
 
@@ -121,17 +121,17 @@ class PersistedState:
     """A training's state, always written before it is acted on. activeDeadlineSeconds counts from `start`."""
 
     start: Annotated[
-        Time | None, "When the pods were first created, or recreated after a suspension.", Stored(name="startTime")
+        Time | None, "When the pods were first created, or recreated after a suspension.", InStatus(name="startTime")
     ] = None
-    attempt_start: Annotated[Time, "When this attempt started.", Stored(name="attemptTime")] = 0.0
-    completion: Annotated[Time | None, "When the training finished.", Stored(name="completionTime")] = None
+    attempt_start: Annotated[Time, "When this attempt started.", InStatus(name="attemptTime")] = 0.0
+    completion: Annotated[Time | None, "When the training finished.", InStatus(name="completionTime")] = None
     attempt: Annotated[int, "Number of times that the whole training has restarted.", ALWAYS] = 0
     in_place_restarts: Annotated[int, "Number of those restarts that kept pods and restarted their processes."] = 0
     workers: Annotated[
-        int | None, "Number of worker pods that this attempt started with.", Stored(name="attemptWorkers")
+        int | None, "Number of worker pods that this attempt started with.", InStatus(name="attemptWorkers")
     ] = None
     templates: Annotated[
-        Templates | None, "The pod templates that this attempt started with.", Stored(name="attemptTemplates")
+        Templates | None, "The pod templates that this attempt started with.", InStatus(name="attemptTemplates")
     ] = None
     scalings: Annotated[int, "Number of restarts caused by a change in the worker count.", ALWAYS] = 0
     trained: Annotated[bool, "Whether all workers of an earlier attempt had joined.", ALWAYS] = False
@@ -144,7 +144,7 @@ class PersistedState:
     ended: Annotated[
         Ordinals,
         "Workers of this attempt whose scripts have succeeded, for example 0-3,7.",
-        Stored(name="endedWorkers", always=True),
+        InStatus(name="endedWorkers", always=True),
     ] = frozenset()
     ended_time: Annotated[Time | None, "When the last of those scripts finished."] = None
     ended_servers: Annotated[
@@ -166,7 +166,7 @@ class PersistedState:
         Mapping[str, Delay],
         StoredAs(tuple[Annotated[Delay, "One restart backoff."], ...], _by_scope, _grouped),
         "Current and past restart backoffs after consecutive failures.",
-        Stored(always=True, schema=keyed_by("scope")),
+        InStatus(always=True, schema=keyed_by("scope")),
     ] = field(default_factory=dict)
     # Its text says which pod they waited for.
     start_retry: Annotated[str, "Set while pods that timed out waiting for a slow one are being deleted."] = ""

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, TypedDict
 
 from paceline_core.bounds import MAX_COUNT
-from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_operator.inputs import termination_message
@@ -130,7 +130,7 @@ class Pod:
     @property
     def is_standby(self) -> bool:
         """Return True if the pod was created during a failed attempt, and starts no process before the next one."""
-        return self.order is not None and self.order.action is Action.STOP and self.order.time is None
+        return self.order is not None and self.order.action is OrderAction.STOP and self.order.time is None
 
     @property
     def has_no_node(self) -> bool:
@@ -161,7 +161,7 @@ class Pod:
         return self.phase == "Succeeded" and not self.stopped
 
 
-class Ends(TypedDict):
+class EndTimes(TypedDict):
     """The time at which a pod ended (`finished`), and the time at which the operator counts it as `noticed`."""
 
     finished: float | None
@@ -215,7 +215,7 @@ def pod(item: Object) -> Pod:
     is_gated = conditions.get("Ready", {}).get("reason") == GATED
     excluded = metadata.get("annotations", {}).get(labels.EXCLUDED_NODES)
     order = _order(metadata)
-    restarted = order.time if order and order.action is Action.START else None
+    restarted = order.time if order and order.action is OrderAction.START else None
     return Pod(
         name=metadata["name"],
         uid=metadata["uid"],
@@ -307,7 +307,7 @@ def _end_of_grace(item: Object) -> float | None:
     return deadline if deadline is None or seen is None else max(deadline, seen + (metadata.get(GRACE) or 0))
 
 
-def ends(finished: float | None, seen: float | None, watched: bool = True) -> Ends:
+def ends(finished: float | None, seen: float | None, watched: bool = True) -> EndTimes:
     """Return a pod's `finished` and `noticed` times, given its node's end time and when the end was first seen.
 
     `watched` means that the operator saw the pod running, rather than finding it long after it ended.

@@ -11,7 +11,7 @@ from paceline_core import modes
 from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.modes import NOT_WAITING
-from paceline_core.reporting.status_fields import Stored, Time, Timestamp, keyed_by
+from paceline_core.reporting.status_fields import InStatus, Time, Timestamp, keyed_by
 from paceline_operator.objects.records import ChosenRecord
 
 
@@ -34,7 +34,7 @@ class Condition:
 
 
 @dataclass(frozen=True)
-class Observability:
+class MetricsLevel:
     """The level of a training's metrics."""
 
     level: Annotated[str | None, "Detailed, Standard or Aggregated."] = None
@@ -63,11 +63,11 @@ class Overview:
     conditions: Annotated[
         tuple[Annotated[Condition, "One condition."], ...],
         "Latest observations of the training's state.",
-        Stored(schema=keyed_by("type")),
+        InStatus(schema=keyed_by("type")),
     ]
     strategy: Annotated[str | None, f"{modes.either()}."] = None
     device: Annotated[str | None, "Device type of the workers: cpu or gpu."] = None
-    observability: Annotated[Observability | None, "How much is exported for Prometheus."] = None
+    observability: Annotated[MetricsLevel | None, "How much is exported for Prometheus."] = None
     workers: Annotated[PodCounts | None, "The worker pods."] = None
     servers: Annotated[PodCounts | None, "The server pods, or the coordinator."] = None
     ranks: Annotated[
@@ -137,7 +137,7 @@ class Figures:
 
 
 @dataclass(frozen=True)
-class Checkpoint:
+class CheckpointFigures:
     """A training's newest checkpoint, and the state of this attempt's saves."""
 
     step: Annotated[int | None, "Update count at the latest checkpoint."] = None
@@ -157,7 +157,7 @@ class Sections:
         Ledger | None, "The account of the time and the steps since the first pods, across all attempts."
     ] = None
     checkpoint: Annotated[
-        Checkpoint | None, "Checkpoint state last reported by the training. Set only with spec.checkpoint."
+        CheckpointFigures | None, "Checkpoint state last reported by the training. Set only with spec.checkpoint."
     ] = None
     record: Annotated[ChosenRecord | None, "The training's record, if it has storage."] = None
     workload: Annotated[

@@ -15,7 +15,7 @@ from paceline_core import modes
 from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.advice import Advice
 from paceline_core.diagnosis.attempt_progress import AttemptProgress
-from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause, Location, names
+from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause, SourceLocation, names
 from paceline_core.diagnosis.health import MESSAGE_LENGTH, HealthReason, HealthWarning
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.diagnosis.time_spent import GREATEST_SECONDS, TimeSpent
@@ -299,7 +299,9 @@ def _finding(finding: Finding) -> BriefFinding:
         evidence=_text(finding.evidence, EVIDENCE_LENGTH),
         advice=_text(finding.advice, FINDING_LENGTH),
         worst=finding.worst if finding.worst in ranks else min(ranks, default=None),
-        location=Location(_text(at.file, FINDING_LENGTH), at.line, _text(at.function, FINDING_LENGTH)) if at else None,
+        location=SourceLocation(_text(at.file, FINDING_LENGTH), at.line, _text(at.function, FINDING_LENGTH))
+        if at
+        else None,
     )
 
 

@@ -20,7 +20,7 @@ from kubernetes.aio.leaderelection.leaderelectionrecord import LeaderElectionRec
 from kubernetes.aio.leaderelection.resourcelock.leaselock import LeaseLock
 
 from paceline_operator import clock
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 
 LEASE_SECONDS = 15
 PERIOD_SECONDS = 4
@@ -105,7 +105,7 @@ class Election(LeaderElection):
 
 
 async def run_as_leader(
-    api: client.ApiClient, settings: Settings, leadership: Leadership, work: Callable[[], Awaitable[None]]
+    api: client.ApiClient, settings: OperatorConfig, leadership: Leadership, work: Callable[[], Awaitable[None]]
 ) -> None:
     """Run `work` while this process holds the lease. Return when the lease is lost, and propagate errors from `work`.
 

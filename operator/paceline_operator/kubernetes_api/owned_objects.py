@@ -9,7 +9,7 @@ from paceline_operator.kubernetes_api.api_errors import Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import LISTED, Cluster, Key, Object
 from paceline_operator.objects import credentials, labels, owned, owner_references
 from paceline_operator.objects.pods import Subject
-from paceline_operator.settings import Settings
+from paceline_operator.settings import OperatorConfig
 
 NOT_TRUSTED = (
     "and the running pods would not trust a new one, so no pods are created: restore it, or set "
@@ -20,7 +20,7 @@ NOT_TRUSTED = (
 class OwnedObjects:
     """The manager of owned objects. It creates them before the pods and restores them after a deletion or edit."""
 
-    def __init__(self, cluster: Cluster, settings: Settings) -> None:
+    def __init__(self, cluster: Cluster, settings: OperatorConfig) -> None:
         self._cluster = cluster
         self._settings = settings
         # training -> (uid, {kind: resource version known to be correct})

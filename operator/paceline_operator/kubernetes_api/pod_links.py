@@ -34,7 +34,7 @@ from paceline_core.story.events import Events
 from paceline_credentials.orders import OrderSigner
 from paceline_operator import clock
 from paceline_operator.decisions.in_place import Received
-from paceline_operator.inputs.contacts import FRESH_SECONDS, ROUND_SECONDS, Probe
+from paceline_operator.inputs.contacts import FRESH_SECONDS, ROUND_SECONDS, AddressProbe
 from paceline_operator.inputs.persisted_state import backoff
 from paceline_operator.inputs.pod_view import Pod
 from paceline_operator.kubernetes_api.cluster import Key
@@ -65,7 +65,7 @@ class Links:
     reports: Mapping[str, Received] = field(default_factory=dict)  # A report outlives its connection.
     linked: frozenset[str] = frozenset()
     is_linking: bool = False
-    probes: Sequence[Probe] = ()
+    probes: Sequence[AddressProbe] = ()
     record_states: Mapping[str, RecordState] = field(default_factory=dict)
 
 
@@ -83,7 +83,7 @@ class _Link:
     events: Events | None = None  # The last that were sent over the current connection.
     asked: dict[str, float] = field(default_factory=dict)  # When each unanswered probe was requested, by address.
     last_asked: dict[str, float] = field(default_factory=dict)  # The same for answered ones too.
-    probes: dict[str, Probe] = field(default_factory=dict)  # By address.
+    probes: dict[str, AddressProbe] = field(default_factory=dict)  # By address.
 
 
 class PodLinks:
@@ -262,7 +262,7 @@ async def _take_probe(link: _Link, line: bytes, on_failure: Callable[[], None]) 
         return True
     before = link.probes.get(result.address)
     since = None if result.answers else (before and before.failing_since) or asked_at
-    link.probes[result.address] = Probe(link.uid, result.address, clock.now(), since)
+    link.probes[result.address] = AddressProbe(link.uid, result.address, clock.now(), since)
     if not result.answers:  # The next probe or the decision follows at once.
         on_failure()
     return True

@@ -11,7 +11,7 @@ from typing import Any
 from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_credentials import AUTHORITY, CERTIFICATE, FILES
-from paceline_credentials.rotation import Change
+from paceline_credentials.rotation import RotationChange
 from paceline_operator.objects import labels
 
 Object = dict[str, Any]
@@ -57,7 +57,7 @@ def public(spec: TrainingSpec, secret: Object) -> tuple[bytes, bytes]:
     return base64.b64decode(data[AUTHORITY]), base64.b64decode(data[_key(servers(spec)[0], CERTIFICATE)])
 
 
-def changed(secret: Object, change: Change) -> Object:
+def changed(secret: Object, change: RotationChange) -> Object:
     """Return the Secret with one rotation step applied."""
     authorities = {AUTHORITY: base64.b64encode(change.authorities).decode()}
     return {**secret, "data": {**secret["data"], **secret_data(change.issued), **authorities}}

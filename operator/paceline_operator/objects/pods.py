@@ -11,7 +11,7 @@ from typing import Any
 
 from paceline_core.lifecycle import command_variables, default_variables, devices, injection
 from paceline_core.lifecycle import in_place as contract
-from paceline_core.lifecycle.in_place import Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.injection import Injection
 from paceline_core.lifecycle.launch import NEWEST, PREFIX, ProcessSettings, Role, servers_of
 from paceline_core.manifest import cluster_rules, quantity, record_policy, results_policy, role_templates, validation
@@ -199,7 +199,7 @@ class PodBuilder:
         if self._injected:
             own[labels.INJECTION] = labels.of_injection(self._injected)
         if self._takes_orders:
-            action = Action.STOP if is_standby else Action.START
+            action = OrderAction.STOP if is_standby else OrderAction.START
             own[labels.ORDER] = Order(action=action, attempt=self._attempt, key=self._order_key).to_text()
         scraped, annotations = _scraping(subject.spec, role)
         names = labels.of_pod(subject.name, role, ordinal, self._attempt) | {labels.UNRECORDED: "true"}
@@ -231,14 +231,16 @@ class PodBuilder:
         """
         environment = self._launch.to_environment() | self._launch.of_replica(ordinal, incarnation)
         variables = {name: environment[name] for name in contract.VARIABLES if name in environment}
-        order = Order(action=Action.START, attempt=self._attempt, time=now, variables=variables, key=self._order_key)
+        order = Order(
+            action=OrderAction.START, attempt=self._attempt, time=now, variables=variables, key=self._order_key
+        )
         annotations = {labels.ORDER: order.to_text(), labels.INCARNATION: str(incarnation), labels.FAILURES: None}
         return {"labels": {labels.ATTEMPT: str(self._attempt)}, "annotations": annotations}
 
 
 def stop_order(attempt: int, grace: float, now: float, has_lost_peer: bool = False, key: str = "") -> Object:
     """Return the metadata patch that orders a pod to stop its processes, which have `grace` seconds to exit."""
-    order = Order(action=Action.STOP, attempt=attempt, time=now, grace=grace, has_lost_peer=has_lost_peer, key=key)
+    order = Order(action=OrderAction.STOP, attempt=attempt, time=now, grace=grace, has_lost_peer=has_lost_peer, key=key)
     return {"annotations": {labels.ORDER: order.to_text()}}
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from paceline_core.lifecycle.launch import Role, servers_of
 from paceline_core.manifest import record_policy, role_templates
 from paceline_core.manifest.checkpoint_policy import PLACE
-from paceline_core.manifest.record_policy import Record, RecordSettings
+from paceline_core.manifest.record_policy import RecordPolicy, RecordSettings
 from paceline_core.manifest.server_pod import Raw
 from paceline_core.reporting import status_fields
 from paceline_core.spec import TrainingSpec
@@ -52,7 +52,7 @@ def plan(training: Mapping[str, Any], spec: TrainingSpec, raw: Raw, defaults: Re
     The status keeps the first choice, so that a change of the defaults does not split the record of a running training.
     """
     metadata = training["metadata"]
-    own = spec.record or Record()
+    own = spec.record or RecordPolicy()
     chosen = training.get("status", {}).get("record", {})
     stored_at = own.folder or next((each.to for each in (spec.results, spec.checkpoint) if each and each.to), None)
     to = stored_at or (defaults.to and f"{defaults.to.rstrip('/')}/{metadata['namespace']}")

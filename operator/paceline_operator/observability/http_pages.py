@@ -6,10 +6,10 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from paceline_operator.observability.metrics import Metrics
-from paceline_operator.watches.watch_health import Health
+from paceline_operator.watches.watch_health import OperatorHealth
 
 
-async def serve(address: str, metrics: Metrics, health: Health) -> web.AppRunner:
+async def serve(address: str, metrics: Metrics, health: OperatorHealth) -> web.AppRunner:
     """Serve on `host:port` until the returned runner's `cleanup()`. An empty host means all IPv4 and IPv6 addresses."""
     one_scrape = asyncio.Lock()
 

@@ -14,7 +14,7 @@ from paceline_operator.kubernetes_api.cluster import Cluster, Key
 from paceline_operator.objects import pods
 from paceline_operator.objects.pods import Subject
 from paceline_operator.scheduling.gangs import SCHEDULERS
-from paceline_operator.scheduling.gangs.interface import Group, Scheduler
+from paceline_operator.scheduling.gangs.interface import GangGroup, Scheduler
 from paceline_operator.scheduling.placement import Placement
 
 PLURAL = "podgroups"
@@ -38,7 +38,7 @@ class PodGroups:
         workers = subject.raw["workers"]["template"]
         counts = Counter(role for role, _ in pods_of(observed.as_started.spec))
         pod_sets = [(role_templates.of_role(subject.spec, subject.raw, role)["spec"], n) for role, n in counts.items()]
-        group = Group(
+        group = GangGroup(
             name=_name(subject, generation),
             size=counts.total(),
             queue=gang.queue,
@@ -68,7 +68,7 @@ class PodGroups:
         """Drop the state kept for a deleted training."""
         self._deleted.pop(key, None)
 
-    async def _create(self, subject: Subject, scheduler: Scheduler, group: Group) -> bool:
+    async def _create(self, subject: Subject, scheduler: Scheduler, group: GangGroup) -> bool:
         """Create the PodGroup. Return False if the cluster serves none of the scheduler's API versions."""
         spec = {name: value for name, value in scheduler.spec(group).items() if value is not None}
         body = {"kind": "PodGroup", "metadata": {**subject.metadata, "name": group.name}, "spec": spec}

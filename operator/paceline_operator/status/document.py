@@ -23,7 +23,7 @@ from paceline_operator.inputs.pod_view import Pod, Trouble
 from paceline_operator.inputs.status_parts import (
     Condition,
     Figures,
-    Observability,
+    MetricsLevel,
     Overview,
     PodCounts,
 )
@@ -153,7 +153,7 @@ def status(
         conditions=_conditions(facts, before.get("conditions", ()), observed.generation, observed.now),
         strategy=observed.spec.mode,
         device="gpu" if observed.spec.workers.has_devices else "cpu",
-        observability=Observability(str(metric_series.level(observed.spec)), metric_series.why(observed.spec)),
+        observability=MetricsLevel(str(metric_series.level(observed.spec)), metric_series.why(observed.spec)),
         workers=_count([p for p in pods if p.is_worker], workers, observed.ended_workers),
         servers=_count([p for p in pods if not p.is_worker], len(pods_of(observed.spec)) - workers),
         ranks=in_attempt.get("ranks") if progress is None or progress.ranks is None else progress.ranks,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from paceline_core.diagnosis.ledger import Ledger, Restart, Stage, account, with_last_step
+from paceline_core.diagnosis.ledger import Ledger, RestartTimes, Stage, account, with_last_step
 from paceline_core.lifecycle.launch import pods_of
 from paceline_core.reporting.timestamps import whole
 from paceline_operator.decisions import backoff, in_place
@@ -70,7 +70,7 @@ def _with_restart(ledger: Ledger, observed: Observed, state: PersistedState, bef
     restart = ledger.restart_after(state.attempt if is_broken else state.attempt - 1)
     # An earlier release may have recorded the failure, and then its exact time is unknown.
     if restart is None and is_broken and PersistedState.from_status(before).broken is None:
-        restart = Restart(state.attempt, round(observed.now, 3))
+        restart = RestartTimes(state.attempt, round(observed.now, 3))
     if restart is None or restart.running is not None:
         return ledger
     observed = replace(observed, state=state)

@@ -85,7 +85,7 @@ class WatchHealth:
         self._listed.add(uid)
 
 
-class Health:
+class OperatorHealth:
     """The health of the training and pod watches."""
 
     def __init__(self, metrics: Metrics, clock: Callable[[], float] = time.monotonic) -> None:

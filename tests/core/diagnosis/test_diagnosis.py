@@ -8,9 +8,9 @@ import pytest
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.analysis import MIN_STEPS, Analysis
 from paceline_core.diagnosis.attribution import WINDOW_SECONDS
-from paceline_core.diagnosis.findings import Location, names
+from paceline_core.diagnosis.findings import SourceLocation, names
 from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, Work, WorkerFacts
-from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack, WorkerSamples
+from paceline_core.diagnosis.samples import Activity, CodeLine, Samples, Stack, StepPart, WorkerSamples
 from tests.support.seeds import chosen_seed
 
 SEED = chosen_seed()
@@ -265,7 +265,7 @@ def test_one_slow_worker_among_many_independent_ones_is_named_at_its_small_cost(
 
 
 def line(number, part="step", activity="operator", call=""):
-    return Line(Part(part), Activity(activity), Location("train.py", number, "main"), call)
+    return CodeLine(StepPart(part), Activity(activity), SourceLocation("train.py", number, "main"), call)
 
 
 def spends(part, activity, workers=None, since=0, slow_machine=None, call=""):
@@ -320,7 +320,7 @@ def test_honest_work_is_no_finding(part, activity):
 
 def test_new_collective_gets_its_own_times_and_not_those_of_all_waits():
     def parts(step, worker, rng):
-        waits = {Line(Part.WAIT, Activity.OPERATOR): 0.5, line(20, "wait", "collective"): 2.0 * (step >= 100)}
+        waits = {CodeLine(StepPart.WAIT, Activity.OPERATOR): 0.5, line(20, "wait", "collective"): 2.0 * (step >= 100)}
         return {"exchange": sum(waits.values()), "lines": {line(1): 1.0, **waits}}
 
     collectives, *others = train(parts)[0].overall_findings()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from paceline_core.diagnosis.memory import Growth, MemoryStatus, Reading, Trend
+from paceline_core.diagnosis.memory import Growth, MemoryReading, MemoryStatus, Trend
 from paceline_core.failures.crashes import Crash, details
 from paceline_core.failures.states import ProcessEnd
 
@@ -33,7 +33,7 @@ def follow(shape: Shape, readings: int = 400, period: float = 2, sharers: int = 
     trend = Trend("process")
     for number in range(readings):
         used = ROOM * shape(number / readings)
-        trend.add(Reading(number * period, number, int(2e9 + used / sharers), max(0, int(ROOM - used))))
+        trend.add(MemoryReading(number * period, number, int(2e9 + used / sharers), max(0, int(ROOM - used))))
         yield number / readings, trend
 
 
@@ -57,7 +57,7 @@ def test_rate_and_time_left_are_right_from_seconds_to_days(readings: int, period
 def test_leak_is_steady_although_the_speed_varies() -> None:
     trend = Trend("process")
     for seconds, step in enumerate([1, 2, 3, 4, 14, 24, 34, 35]):
-        trend.add(Reading(seconds, step, step * 10**8, (100 - step) * 10**8))
+        trend.add(MemoryReading(seconds, step, step * 10**8, (100 - step) * 10**8))
     assert trend.growth is not None
     assert trend.growth.is_urgent
 

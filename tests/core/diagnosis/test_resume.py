@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from paceline_core.diagnosis import resume
-from paceline_core.diagnosis.attempt_progress import Origin, SavedWeights
-from paceline_core.diagnosis.ledger import Ledger, Start
+from paceline_core.diagnosis.attempt_progress import SavedWeights, StepOrigin
+from paceline_core.diagnosis.ledger import Ledger, ScriptStart
 from paceline_core.diagnosis.script_progress import Framework, StartEvidence
 
-NEW, RESUMED, STARTED_OVER, UNKNOWN = Origin
-FIRST = Start(attempt=0, id="first", origin=NEW, first_step=0, last_step=101, began=0.0, seconds=200.0)
+NEW, RESUMED, STARTED_OVER, UNKNOWN = StepOrigin
+FIRST = ScriptStart(attempt=0, id="first", origin=NEW, first_step=0, last_step=101, began=0.0, seconds=200.0)
 NOTHING = Ledger(0.0)
 UNSAVED = replace(NOTHING, starts=(FIRST,), first_checksum="initial")
 SAVED = replace(UNSAVED, saves=(SavedWeights(40, "at 40"), SavedWeights(80, "at 80")))

@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paceline_core.updates.buckets import ALIGNMENT, OFFSET_BYTES, Parameter, plan
+from paceline_core.updates.buckets import ALIGNMENT, OFFSET_BYTES, ParameterSize, plan
 from tests.support.seeds import examples
 
 SIZES = st.lists(st.tuples(st.integers(0, 20_000), st.sampled_from([2, 4, 8])), max_size=12)
@@ -12,7 +12,7 @@ SIZES = st.lists(st.tuples(st.integers(0, 20_000), st.sampled_from([2, 4, 8])), 
 @settings(max_examples=examples(300), deadline=None)
 @given(sizes=SIZES, shards=st.integers(1, 5), bucket=st.sampled_from([1, 4096, 10_000, 65_536]))
 def test_every_element_lies_in_exactly_one_slice(sizes: list[tuple[int, int]], shards: int, bucket: int) -> None:
-    parameters = [Parameter(f"p{i}", n, size) for i, (n, size) in enumerate(sizes)]
+    parameters = [ParameterSize(f"p{i}", n, size) for i, (n, size) in enumerate(sizes)]
     planned = plan(parameters, shards, bucket)
     seen: dict[int, list[tuple[int, int]]] = {i: [] for i in range(len(sizes))}
     for shard in planned:
@@ -37,5 +37,5 @@ def test_every_element_lies_in_exactly_one_slice(sizes: list[tuple[int, int]], s
 
 
 def test_last_parameters_are_bucketed_first() -> None:
-    (shard,) = plan([Parameter("first", 10, 4), Parameter("last", 10, 4)], 1, 1 << 20)
+    (shard,) = plan([ParameterSize("first", 10, 4), ParameterSize("last", 10, 4)], 1, 1 << 20)
     assert [c.parameter for c in shard.buckets[0].slices] == [1, 0]

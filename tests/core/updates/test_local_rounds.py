@@ -21,7 +21,7 @@ from paceline_core.updates.events import (
     Reply,
     RequestChanges,
 )
-from paceline_core.updates.replay import Entry, Replay, entries
+from paceline_core.updates.replay import ArrivalEntry, Replay, entries
 from paceline_core.updates.state_machine import StateMachine
 from tests.support.seeds import examples
 
@@ -58,7 +58,7 @@ class Run:
 
     def __init__(self, state: Any, steps: list[int]) -> None:
         self.state, self.learners = state, [Learner(*each) for each in enumerate(steps)]
-        self.log: list[Entry] = []
+        self.log: list[ArrivalEntry] = []
         self.done: list[Action] = []
         self.elapses: int | None = None  # the version after which workers were called
         for worker in range(len(steps)):

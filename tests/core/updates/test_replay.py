@@ -12,7 +12,7 @@ from paceline_core.knobs import Knobs
 from paceline_core.spec import ParameterServer
 from paceline_core.strategies import STRATEGIES
 from paceline_core.updates.events import Action, Event, Joined, Left, Pushed, Reject, Reply
-from paceline_core.updates.replay import Entry, Replay, entries
+from paceline_core.updates.replay import ArrivalEntry, Replay, entries
 from paceline_core.updates.state_machine import StateMachine
 from tests.support.seeds import examples
 
@@ -20,7 +20,7 @@ KNOBS = Knobs(quorum=1, greatest_delay=2)
 WORKERS = 3
 
 
-def record(order: list[int]) -> tuple[list[Entry], list[object]]:
+def record(order: list[int]) -> tuple[list[ArrivalEntry], list[object]]:
     state, log, actions = StateMachine(KNOBS, WORKERS), [], []
     for event in [Joined(w, 0) for w in range(WORKERS)]:
         done = state.advance(event)
@@ -93,7 +93,7 @@ def test_every_strategy_replays_to_the_end(strategy: str, steps: list[int], data
         return state
 
     live, script, expected = joined(StateMachine(knobs, len(steps))), Script(steps), []
-    log = [Entry("join", 0, w, 0, 0, 0, "") for w in range(len(steps))]
+    log = [ArrivalEntry("join", 0, w, 0, 0, 0, "") for w in range(len(steps))]
     while script.free:
         event = script.event(data.draw(st.sampled_from(sorted(script.free))))
         actions = live.advance(event)

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
-from paceline_core.updates.replay import Entry
+from paceline_core.updates.replay import ArrivalEntry
 from tests.support.runs import eventually, manifest
 
 WORKERS, EPOCHS, BATCHES = 3, 15, 12  # batches of each worker in each epoch
@@ -68,7 +68,7 @@ def seen(folder: Path, worker: int) -> list[str]:
     return file.read_text().splitlines() if file.exists() else []
 
 
-def applied(log: Path, until: float = math.inf) -> list[Entry]:
+def applied(log: Path, until: float = math.inf) -> list[ArrivalEntry]:
     """Return the applied pushes up to version `until`, and check that both shards agree."""
     logs = [read_arrivals(log / f"arrivals-ps-{shard}.csv") for shard in (0, 1)]
     first, second = ([e for e in entries if e.kind == "apply" and e.version <= until] for entries in logs)
@@ -76,7 +76,7 @@ def applied(log: Path, until: float = math.inf) -> list[Entry]:
     return first
 
 
-def every_sample_once(folder: Path, counted: list[Entry], epochs: int = EPOCHS) -> None:
+def every_sample_once(folder: Path, counted: list[ArrivalEntry], epochs: int = EPOCHS) -> None:
     """Check that each worker's steps were applied once, in order, and that each epoch covered every sample."""
     shares = []
     for worker in range(WORKERS):

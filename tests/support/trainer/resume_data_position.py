@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from paceline.training.data.loop_inference import LoopTracker
 from paceline.training.recovery.declared_loops import DeclaredLoops
 from paceline.training.recovery.host import ResumeHost
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 from tests.support.trainer.sampling import Nothing, Worker, numbers
 
@@ -25,9 +25,9 @@ def kind(script: Kind) -> Kind:
 
 
 class Feeding(Nothing):
-    """A fake training that forwards loader events to a `Resume`."""
+    """A fake training that forwards loader events to a `ResumeState`."""
 
-    def __init__(self, own: Resume) -> None:
+    def __init__(self, own: ResumeState) -> None:
         super().__init__()
         self.own = own
 
@@ -70,7 +70,7 @@ class Script(ResumeHost):
         self.groups = [self]
         self.gradient_time = self.forward_time = lambda: None
         self.script_state = ScriptState(LoopTracker(self.worker.sets, self))
-        self.own = Resume(self.script_state, self, lambda *_: None)
+        self.own = ResumeState(self.script_state, self, lambda *_: None)
         self.loops = DeclaredLoops(self.script_state, lambda: self.own, lambda: None)
         self.worker.training = Feeding(self.own)
         self.worker.training.sets = self.worker.sets

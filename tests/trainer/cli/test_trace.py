@@ -11,7 +11,7 @@ import pytest
 from paceline import cli
 from paceline.cli import trace_command
 from paceline.cli.trace_events import TraceAnswer, timeline
-from paceline.diagnosis.reports.sources.training_source import Process
+from paceline.diagnosis.reports.sources.training_source import PageSource
 from paceline_core.errors import SpecError
 from paceline_core.modes import MODES
 from tests.support.run_builders import a_run, a_status, a_trace, events, serving
@@ -94,9 +94,9 @@ def test_unresponsive_processes_are_named(capsys: pytest.CaptureFixture[str]) ->
         raise SpecError(["it is gone"])
 
     processes = [
-        Process("ps-0", lambda: a_trace("ps-0")),
-        Process("worker-0", refuse),
-        Process("worker-1", lambda: {"a": 1}),
+        PageSource("ps-0", lambda: a_trace("ps-0")),
+        PageSource("worker-0", refuse),
+        PageSource("worker-1", lambda: {"a": 1}),
     ]
     traces, problems = trace_command.collect(processes)
     assert [t.replica for t in traces] == ["ps-0"]

@@ -11,7 +11,7 @@ import pytest
 from paceline.base import storage
 from paceline.client import Script, pod_settings
 from paceline.client import storage as client_storage
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.client.training_info import TrainingInfo
 from paceline_core.errors import StoreRefused
 from paceline_core.lifecycle.launch import Role
@@ -71,7 +71,9 @@ def test_pod_that_reads_a_volume_stays_off_the_gpu_nodes():
     for role in (Role.WORKER, Role.COORDINATOR):
         assert pod_settings.volume_of_claim(PodBuilder(subject, role, 0).pod(0)["spec"], "team")
 
-    location = Record.of_training(TrainingInfo(resource | {"status": {"record": subject.record.to_status()}})).location
+    location = RecordAddress.of_training(
+        TrainingInfo(resource | {"status": {"record": subject.record.to_status()}})
+    ).location
     assert location.url == f"pvc://team/runs/train/record/{'0' * 32}"
     pod = client_storage._pod("team", location.like)
     assert (pod["spec"]["nodeSelector"], pod["metadata"]["annotations"]) == (zone, {"gke-gcsfuse/volumes": "true"})

@@ -9,7 +9,7 @@ import pytest
 from paceline.client import Script, SpecError, Submission
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.training.checkpoint import manifest
 from tests.support.pod_results import Pod, Pods, contents
 from tests.trainer.client.test_creation import URL, a_submission, cluster  # noqa: F401
@@ -28,7 +28,7 @@ class User:
         script = Script(root / "project/train.py", workers=1)
         self.submission = replace(Submission.of_script(script, root / "project"), command="submit train.py -- -v")
 
-    def trains(self, uid, files, state=State.FAILED, **options):
+    def trains(self, uid, files, state=PodState.FAILED, **options):
         """Submit a training that writes these files, and return those in `output` that it started with."""
         worker, _ = pods_of(self.api.submit(self.submission, storage=URL, **options))
         resumes = "resume" in options or "resume_from" in options
@@ -65,7 +65,7 @@ def test_earlier_training_stays_downloadable_after_a_submit_without_resume(user,
     assert {(each.id, each.size, each.is_resumed) for each in listed} == {("a1", 3, False), ("b2", 1, True)}
     assert (user.downloads("a"), user.downloads()) == ({"output/last.pt": "900"}, {"output/last.pt": "1"})
     assert user.trains("c3", {"last.pt": "950"}, resume_from="a", **options) == {"last.pt": "900"}
-    assert user.trains("d4", {}, State.SUCCEEDED, resume=True, **options) == {"last.pt": "950"}
+    assert user.trains("d4", {}, PodState.SUCCEEDED, resume=True, **options) == {"last.pt": "950"}
     assert user.trains("e5", {"last.pt": "2"}, fresh=True, **options) == {}
     assert (user.downloads("d4"), user.downloads("b2")) == ({"output/last.pt": "950"}, {"output/last.pt": "1"})
 

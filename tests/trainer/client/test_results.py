@@ -18,7 +18,7 @@ from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import WaitingPod
 from paceline.launch.results import pod_results
 from paceline.launch.results.held_files import WAITING
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.training.model import sharded_weights, weight_files
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -47,7 +47,7 @@ def test_download_merges_what_the_workers_wrote(pods, tmp_path):
 def test_download_joins_a_sharded_model_only_from_one_attempt(pods):
     def succeed(rank, attempt, tensor):
         pod = pods.start(rank, attempt)
-        placement = sharded_weights.Placement((0, 3 * rank), (3, 5), ("embedding", "head"))
+        placement = sharded_weights.ChunkPlacement((0, 3 * rank), (3, 5), ("embedding", "head"))
         metadata = sharded_weights.metadata({"embedding": placement}) | {sharded_weights.WORKERS: "2"}
         chunk = tensor.chunk(2, dim=1)[rank].contiguous()
         save_file({"embedding": chunk}, pod.scratch / weight_files.worker_file(rank), metadata)
@@ -118,7 +118,7 @@ def test_download_says_which_state_it_fetched_and_keeps_each(pods, tmp_path, mon
     stored = Stored(Location.of_url(pods.url))
     pod = pods.start(0).writes({"model": "early"}).syncs()
     running = stored.download(None, Target(), "Running")
-    pod.writes({"model": "late"}).ends(State.FAILED)
+    pod.writes({"model": "late"}).ends(PodState.FAILED)
     failed = stored.download(None, Target(), "Failed")
     assert running.state.endswith("UTC, while the script was running; the training is Running")
     assert failed.state.endswith("UTC, after the script failed; the training is Failed")
@@ -165,7 +165,7 @@ def fetch(held, tmp_path, monkeypatch):
     def run(ordinal, attempt, files, weights=None):
         pod = Pod(tmp_path, None, ordinal).begin(attempt).writes(files, weights)
         with ThreadPoolExecutor() as thread:
-            holding = thread.submit(pod.results.hold, State.SUCCEEDED, 120, lambda: False)
+            holding = thread.submit(pod.results.hold, PodState.SUCCEEDED, 120, lambda: False)
             monkeypatch.setattr(waiting_pods, "running", lambda *_: [waiting(pod, attempt)])
             held.poll(training(attempt))
         return holding.result()
@@ -205,4 +205,4 @@ def test_follow_says_if_a_waiting_pod_ended_before_it_was_fetched(held):
 
 def test_pod_stops_holding_if_no_client_comes(tmp_path):
     pod = Pod(tmp_path, None, 0).begin(0).writes({"model": "x"})
-    assert pod.results.hold(State.SUCCEEDED, 0, lambda: False) is Outcome.NOT_FETCHED
+    assert pod.results.hold(PodState.SUCCEEDED, 0, lambda: False) is Outcome.NOT_FETCHED

@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from paceline.keep_progress import agreement
-from paceline.keep_progress.agreement import Agreement, Group
+from paceline.keep_progress.agreement import RankGroup, StopAgreement
 from paceline.keep_progress.stop_folder import StopFolder
 
 
@@ -24,7 +24,7 @@ def stop(tmp_path, monkeypatch):
             (tmp_path / str(rank)).mkdir()
             folder = StopFolder(str(tmp_path / str(rank)))
             check = "a collective has failed" if rank == failed_collective else ""
-            ranks.append(Agreement(Group(store, rank, size), folder, seconds, check.strip, changes.append))
+            ranks.append(StopAgreement(RankGroup(store, rank, size), folder, seconds, check.strip, changes.append))
             assert not any(ranks[-1].step_ended() for _ in range(steps))
         first = StopFolder(str(tmp_path / "0"))
         if is_canceled:
@@ -71,7 +71,7 @@ def test_training_continues_if_a_failed_agreement_cannot_be_reported(tmp_path):
             raise OSError("the disk is full")
 
     store, folder = dist.HashStore(), StopFolder(str(tmp_path))
-    rank = Agreement(Group(store, 0, 2), folder, 0.5, str, report)
+    rank = StopAgreement(RankGroup(store, 0, 2), folder, 0.5, str, report)
     folder.request(time.monotonic() + 0.5)
     store.wait([agreement.OFFERS])
     assert not rank.step_ended()

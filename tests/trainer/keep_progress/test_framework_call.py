@@ -9,7 +9,7 @@ import torch
 from paceline.keep_progress import checkpoints
 from paceline.keep_progress._torch.transformers_trainer import KeptTrainer
 from paceline.keep_progress.framework_call import FrameworkCall, unknown_version
-from paceline.keep_progress.stop_folder import Settings
+from paceline.keep_progress.stop_folder import StopSettings
 from paceline_core.diagnosis import resume
 
 
@@ -24,7 +24,7 @@ class Starts:
     def begin(self, run="own", call=1, is_new_attempt=True, **settings):
         self.count += is_new_attempt
         keeper = SimpleNamespace(
-            settings=Settings("", run, str(self.count), 1.0, **settings),
+            settings=StopSettings("", run, str(self.count), 1.0, **settings),
             calls=call,
             warn=self.warnings.append,
             cannot_keep=self.warnings.append,

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 import pytest
 
 from paceline.launch.results.pod_archive import PodArchive
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline_core.errors import ResultsNotSaved
 from tests.support.pod_results import Pods, contents
 
@@ -81,7 +81,7 @@ class History:
             pod.is_lost()
             if self.random.random() < 0.7:
                 with suppress(ResultsNotSaved):
-                    survivors.append(pod.ends(State.STOPPED))
+                    survivors.append(pod.ends(PodState.STOPPED))
         self.attempt += 1
         for rank in self.random.sample([0, 1], 2):
             old = self.pods[rank]

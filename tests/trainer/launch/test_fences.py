@@ -19,7 +19,7 @@ from paceline.launch.local.ports import unused_port
 from paceline.launch.pod import fence_watch
 from paceline.launch.pod.fence_watch import FenceWatch
 from paceline.launch.results.pod_archive import PodArchive
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.training.checkpoint.commit import new_manifest
 from paceline.training.checkpoint.storage import folder_probe, lookup
 from paceline.training.checkpoint.storage.location import step_of
@@ -172,7 +172,7 @@ def test_stale_fence_stops_nothing(to, later):
         eventually(lambda: succeeds(partial(save, worker, 10)))
         for fence in fences:
             fence.poll()
-        opened(to, later["attempt"]).commit(State.SUCCEEDED)
+        opened(to, later["attempt"]).commit(PodState.SUCCEEDED)
         assert (watch.error, saved_steps(worker)) == (None, [10])
 
 
@@ -198,7 +198,7 @@ def test_replaced_worker_changes_no_result(to, attempt):
     opened(to, attempt, incarnation=7).put("files/best.pt", lambda: [b"new"], 3)
     before = stored(to)
     for change in (
-        partial(old.commit, State.SUCCEEDED),
+        partial(old.commit, PodState.SUCCEEDED),
         partial(old.put, "files/best.pt", lambda: [b"old"], 3),
         old.mark_latest,
     ):

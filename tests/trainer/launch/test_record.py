@@ -16,7 +16,7 @@ import pytest
 
 from paceline.base.storage.folder_store import FolderStore
 from paceline.client import TrainingInfo
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.client.storage import Location
 from paceline.diagnosis.analysis import step_log
 from paceline.diagnosis.probe import failure
@@ -175,7 +175,7 @@ def test_failure_ends_the_story_only_if_the_training_is_not_known_to_continue(tm
 
     status = {"phase": "Restarting", "attempt": 1, "record": {"location": settings_of(tmp_path).location}}
     resource = manifest(["python", "train.py"], "AllReduce") | {"status": status}
-    record = Record(Location.of_url(status["record"]["location"]), training=TrainingInfo(resource))
+    record = RecordAddress(Location.of_url(status["record"]["location"]), training=TrainingInfo(resource))
     result = record.download(None, tmp_path / "runs").result()
     assert (result.result, result.error, result.duration_seconds) == ("Restarting", None, None)
 

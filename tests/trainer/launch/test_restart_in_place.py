@@ -16,7 +16,7 @@ import pytest
 
 from paceline.launch.pod import operator_link, pod_processes
 from paceline_core.lifecycle import in_place
-from paceline_core.lifecycle.in_place import Action, Exit, Order, Report
+from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, Report
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.spec import TrainingSpec
@@ -27,7 +27,7 @@ from tests.support.runs import eventually
 
 UID = "0b3e5c1e"
 SIGNER = OrderSigner()
-FIRST = Order(action=Action.START, attempt=0, key=SIGNER.key)
+FIRST = Order(action=OrderAction.START, attempt=0, key=SIGNER.key)
 FOREVER = 3600.0  # Outlasts any test.
 TERMINATED, KILLED = 143, 137
 # Each script waits for the file `go`, so that the test can connect first.
@@ -69,7 +69,7 @@ class Pod:
             )
         stack.callback(self._end)
 
-    def order(self, action: Action, attempt: int, **more: Any) -> None:
+    def order(self, action: OrderAction, attempt: int, **more: Any) -> None:
         (self.folder / "next").write_text(Order(action=action, attempt=attempt, **more).to_text())
         (self.folder / "next").replace(self.folder / in_place.ORDER_FILE)
 
@@ -132,7 +132,7 @@ def test_failed_process_restarts_with_the_next_attempts_variables(start: Start) 
     ended = next_exit(link)
     assert (ended.code, json.loads(ended.message), ended.was_ordered) == (3, {"kind": "ValueError"}, False)
     kept = {"PACELINE_SPEC": json.dumps(a_spec(strategy="AllReduce")), "LD_PRELOAD": "other.so"}
-    pod.order(Action.START, 1, variables={"PACELINE_TRAINING_ID": "1" * 32, "PACELINE_RESUME": "newest", **kept})
+    pod.order(OrderAction.START, 1, variables={"PACELINE_TRAINING_ID": "1" * 32, "PACELINE_RESUME": "newest", **kept})
     assert next_report(link) == running(1)
     assert pod.process.wait(60) == 0
     assert pod.log.splitlines()[-2:] == ["paceline: restart 1 begins in this pod", f"id {'1' * 32}, [], [], []"]
@@ -157,9 +157,9 @@ def test_ordered_stop_lets_a_process_save_until_its_grace_is_shortened(start: St
     pod = start("trap 'echo signal; touch saving' TERM; touch ready; while :; do sleep 0.02; done")
     link = pod.linked()
     pod.wait_for("ready")
-    pod.order(Action.STOP, 0, grace=FOREVER)
+    pod.order(OrderAction.STOP, 0, grace=FOREVER)
     pod.wait_for("saving")
-    pod.order(Action.STOP, 0, grace=0.3)
+    pod.order(OrderAction.STOP, 0, grace=0.3)
     ended = next_exit(link)
     assert (ended.code, ended.was_ordered) == (KILLED, True)
     assert pod.log.count("signal") == 1, "a second SIGTERM would cut a checkpoint short"
@@ -169,7 +169,7 @@ def test_interrupted_script_does_not_make_its_pod_succeed(start: Start) -> None:
     pod = start("trap 'exit 0' TERM; touch ready; while :; do sleep 0.02; done")
     link = pod.linked()
     pod.wait_for("ready")
-    pod.order(Action.STOP, 0, grace=FOREVER)
+    pod.order(OrderAction.STOP, 0, grace=FOREVER)
     assert next_exit(link).was_ordered
     link.write(in_place.RELEASE)
     assert pod.process.wait(60) == TERMINATED
@@ -189,9 +189,9 @@ def test_order_for_an_earlier_attempt_is_ignored(start: Start) -> None:
     )
     link = pod.linked()
     next_exit(link)
-    pod.order(Action.START, 1, variables={"PACELINE_RESUME": "newest"})
+    pod.order(OrderAction.START, 1, variables={"PACELINE_RESUME": "newest"})
     assert next_report(link) == running(1)
-    pod.order(Action.STOP, 0)
+    pod.order(OrderAction.STOP, 0)
     (pod.folder / "end").touch()
     ended = next_exit(link)
     assert (ended.code, ended.was_ordered) == (4, False)
@@ -267,7 +267,7 @@ def test_files_are_stored_after_a_checkpoint_and_a_killed_write_is_set_aside(sta
     pod.wait_for("storage/digits/results/latest")
     (tmp_path / "go").touch()
     pod.wait_for(f"{files}/next.pkl")
-    pod.order(Action.STOP, 0, grace=FOREVER)
+    pod.order(OrderAction.STOP, 0, grace=FOREVER)
     assert report_with(link, lambda report: report.exit).results == "Transferring"
     report_with(link, lambda report: report.results == "Saved")
     assert contents(tmp_path / files) == {"state.pkl": "0a\n", "state.pkl.partial": "ha", "next.pkl": "1\n"}
@@ -302,7 +302,7 @@ def test_pod_without_storage_is_recreated_if_it_has_files(
 
 
 def test_pod_without_a_usable_port_runs_and_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / in_place.ORDER_FILE).write_text(Order(action=Action.START, attempt=0).to_text())
+    (tmp_path / in_place.ORDER_FILE).write_text(Order(action=OrderAction.START, attempt=0).to_text())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         assert operator_link.of_pod({in_place.FOLDER: str(tmp_path), in_place.ADDRESS: address}) is None
@@ -336,17 +336,17 @@ def send(link, order, signer=SIGNER, uid=UID):
 def test_only_orders_signed_for_this_pod_by_the_key_in_its_file_are_obeyed(start):
     pod = start(AWAITS_GO + "touch ready$PACELINE_ATTEMPT; exec sleep 3600")
     link = pod.linked()
-    stop = Order(action=Action.STOP, attempt=0, grace=FOREVER)
+    stop = Order(action=OrderAction.STOP, attempt=0, grace=FOREVER)
     send(link, stop)
     assert next_exit(link).was_ordered
-    forged = Order(action=Action.START, attempt=7, key=(other := OrderSigner()).key)
+    forged = Order(action=OrderAction.START, attempt=7, key=(other := OrderSigner()).key)
     send(link, forged, signer=other)
     send(link, forged, uid="another-pod")
     link.write(in_place.ORDER + b"= " + forged.to_text().encode() + b"\n")
     link.write(in_place.PROBE + b"127.0.0.1\n")
     assert in_place.ProbeResult.parse(link.readline()), "the lines before it have been read"
     time.sleep(2 * operator_link.POLL_SECONDS)
-    send(link, Order(action=Action.START, attempt=1, variables={"PACELINE_ATTEMPT": "1"}))
+    send(link, Order(action=OrderAction.START, attempt=1, variables={"PACELINE_ATTEMPT": "1"}))
     assert next_report(link) == running(1)
     pod.wait_for("ready1")
     send(link, stop)  # A replay.
@@ -390,7 +390,7 @@ def test_only_ranks_that_are_blocked_on_a_lost_peer_get_no_grace(start, tmp_path
     pod = start(f"exec {sys.executable} train.py {state}", **variables)
     link = pod.linked()
     pod.wait_for("ready")
-    send(link, Order(action=Action.STOP, attempt=0, grace=FOREVER, has_lost_peer=True))
+    send(link, Order(action=OrderAction.STOP, attempt=0, grace=FOREVER, has_lost_peer=True))
     assert next_exit(link).code == code, pod.log
 
 
@@ -399,7 +399,9 @@ def test_standby_pod_starts_its_processes_only_for_the_next_attempt(start, when)
     variables = {"PACELINE_ATTEMPT": "1"}
     is_early = when == "before its container starts"
     first = (
-        Order(action=Action.START, attempt=1, variables=variables) if is_early else Order(action=Action.STOP, attempt=0)
+        Order(action=OrderAction.START, attempt=1, variables=variables)
+        if is_early
+        else Order(action=OrderAction.STOP, attempt=0)
     )
     pod = start("touch ran$PACELINE_ATTEMPT; exec sleep 3600", first=first)
     assert next_report(pod.connect()) == running(first.attempt)
@@ -409,6 +411,6 @@ def test_standby_pod_starts_its_processes_only_for_the_next_attempt(start, when)
         pod.process.terminate()
         assert pod.process.wait() == TERMINATED
     else:
-        pod.order(Action.START, 1, variables=variables)
+        pod.order(OrderAction.START, 1, variables=variables)
         pod.wait_for("ran1")
     assert [file.name for file in pod.folder.glob("ran*")] == ([] if when == "never" else ["ran1"])

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from paceline.base.storage import PIECE
 from paceline.launch.results import backlog, captured_files, result_files, shared_folders, stored_trainings
 from paceline.launch.results.pod_archive import PodArchive
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline_core.errors import ResultsNotSaved
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest.results_policy import Outcome
@@ -41,14 +41,14 @@ def check_files_survive_a_replacement_and_a_resume(pods, stored, uploads):
     shutil.rmtree(first.folder / "old")
     (first.folder / "config.json").unlink()
     (first.folder / "last.pt").symlink_to("best.pt")
-    first.writes({"best.pt": "2", odd: "text"}).ends(State.STOPPED)
+    first.writes({"best.pt": "2", odd: "text"}).ends(PodState.STOPPED)
     files = {"best.pt": "2", odd: "text", "large": large}
     for more in ({}, {"attempt": 1, "uid": "0b", "resumes": True}, {"attempt": 2, "uid": "0c", "resumes": True}):
         pod = pods.start(0, workers=1, **more)
         assert contents(pod.folder) == files | {"train.py": "", "last.pt": "2"}
         assert (pod.folder / "best.pt").stat().st_mtime_ns == (first.folder / "best.pt").stat().st_mtime_ns
         assert pod.run_id == "0a"
-        assert pod.ends(State.SUCCEEDED if more.get("uid") == "0c" else State.FAILED).outcome is Outcome.SAVED
+        assert pod.ends(PodState.SUCCEEDED if more.get("uid") == "0c" else PodState.FAILED).outcome is Outcome.SAVED
     assert sorted(uploads) == [f"files/{name}" for name in ("best.pt", "best.pt", "large", odd, "old/a")]
     shutil.rmtree(stored / "train/results/0a")
     assert contents(stored / "train/results/0c/worker-0/files") == files
@@ -88,7 +88,7 @@ def test_new_run_starts_without_files(pods, resumes):
 )
 def test_all_pods_restart_with_the_same_files(pods, of_lost, of_kept, expected):
     pods.start(0).writes(of_lost).syncs().writes({"snapshot": "never stored"})
-    kept = pods.start(1).writes(of_kept).ends(State.FAILED).begin(1)
+    kept = pods.start(1).writes(of_kept).ends(PodState.FAILED).begin(1)
     new = pods.start(0, attempt=1)
     assert kept.written() == new.written() == expected
     assert (new.ends().outcome, kept.ends().outcome) == (Outcome.POSSIBLY_INCOMPLETE, Outcome.SAVED)
@@ -98,11 +98,11 @@ def test_all_pods_restart_with_the_same_files(pods, of_lost, of_kept, expected):
 
 
 def test_changes_to_another_pods_files_last(pods, tmp_path):
-    first = pods.start(0).writes({"note": "old"}).ends(State.FAILED)
-    second = pods.start(1).writes({"step-5/1": "shard"}).ends(State.FAILED)
+    first = pods.start(0).writes({"note": "old"}).ends(PodState.FAILED)
+    second = pods.start(1).writes({"step-5/1": "shard"}).ends(PodState.FAILED)
     shutil.rmtree(first.begin(1).folder / "step-5")
-    second.begin(1).writes({"note": "new"}).ends(State.FAILED)
-    first.ends(State.FAILED)
+    second.begin(1).writes({"note": "new"}).ends(PodState.FAILED)
+    first.ends(PodState.FAILED)
     earlier = {"paceline/attempt-0/note": "old", "paceline/attempt-0/step-5/1": "shard"}
     assert first.begin(2).written() == second.begin(2).written() == {"note": "new"}
     assert contents(pods.download().folder) == {"note": "new"} | earlier
@@ -113,7 +113,7 @@ def test_changes_to_another_pods_files_last(pods, tmp_path):
 
 
 def test_excluded_files_are_neither_stored_nor_removed(pods):
-    pod = pods.start(0, exclude=["data/"]).writes({"data/a": "x", "model": "y"}).ends(State.FAILED)
+    pod = pods.start(0, exclude=["data/"]).writes({"data/a": "x", "model": "y"}).ends(PodState.FAILED)
     assert contents(pods.download().folder) == {"model": "y"}
     assert pod.writes({"of a sidecar": "z"}).begin(1).written() == {"data/a": "x", "model": "y", "of a sidecar": "z"}
 
@@ -125,7 +125,7 @@ def test_truncated_file_does_not_replace_a_whole_one(pods, name, save, size):
     save({"weight": torch.ones(1000)}, pod.folder / name)
     whole = pod.syncs().written()
     os.truncate(pod.folder / name, size)
-    pod.syncs().ends(State.FAILED)
+    pod.syncs().ends(PodState.FAILED)
     assert contents(pods.download().folder) == whole | {f"{name}.partial": whole[name][:size]}
     assert pod.begin(1).written() == whole
 
@@ -194,28 +194,28 @@ def test_archive_that_torch_closed_after_an_exception_is_half_written(pods, monk
     with pytest.raises(StopIteration):
         torch.save(state, pod.folder / "last.pt")
     assert list(whole) == ["last.pt"]
-    assert pod.ends(State.STOPPED).begin(1).written() == whole
+    assert pod.ends(PodState.STOPPED).begin(1).written() == whole
 
 
 def test_checkpoint_with_a_half_written_file_is_not_restored(pods):
     pod = pods.start(0, workers=1).writes({"step-1/model": "whole"}).syncs().writes({"step-2/config": "x"}).syncs()
-    pod.writes({"step-2/model": "PK\x03\x04half"}).ends(State.STOPPED)
+    pod.writes({"step-2/model": "PK\x03\x04half"}).ends(PodState.STOPPED)
     assert pod.begin(1).written() == {"step-1/model": "whole"}
 
 
 def test_shards_that_are_rewritten_in_place_come_from_one_save(pods):
     first, second = (pods.start(rank).writes({f"last/{rank}": "old"}).syncs() for rank in (0, 1))
-    first.writes({"last/0": "new"}).ends(State.STOPPED)
+    first.writes({"last/0": "new"}).ends(PodState.STOPPED)
     second.writes({"last/1": "new"}).results.store_changes(most_bytes=0)
     assert first.begin(1).written() == pods.start(1, attempt=1).written() == {"last/0": "old", "last/1": "old"}
 
 
 def test_earlier_versions_are_bounded_and_end_with_a_success(pods, tmp_path):
     pod = pods.start(0, workers=1).writes({"last.pt": "good"}).syncs().writes({"last.pt": "broken"})
-    pod.ends(State.FAILED)
+    pod.ends(PodState.FAILED)
     assert contents(pods.download().folder) == {"last.pt": "broken", "paceline/attempt-0-previous/last.pt": "good"}
     for attempt in range(1, 9):
-        pod.begin(attempt).writes({"log": str(attempt)}).ends(State.FAILED)
+        pod.begin(attempt).writes({"log": str(attempt)}).ends(PodState.FAILED)
     stored = tmp_path / "storage/train/results/0a/worker-0"
     assert sorted(contents(stored).values()) == [*"1678", "broken", "good"]
     pod.begin(9).ends()
@@ -244,7 +244,7 @@ def test_shared_folder_is_recommended_once(pods, monkeypatch, capsys, limit, cau
 
 
 def test_files_that_exceed_the_disk_are_refused_before_the_restore(pods, monkeypatch):
-    pods.start(0).writes({"model": "large"}).ends(State.STOPPED)
+    pods.start(0).writes({"model": "large"}).ends(PodState.STOPPED)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: mock.Mock(free=4))
     with pytest.raises(ResultsNotSaved, match=r"needs 5 bytes, but the disk has 4 bytes; .*--shared-dir"):
         pods.start(0)
@@ -254,12 +254,12 @@ def test_pod_that_was_replaced_stores_nothing_more(pods):
     old = pods.start(0).writes({"best.pt": "old"})
     pods.start(0).writes({"best.pt": "new"}).syncs()
     with pytest.raises(ResultsNotSaved, match="a newer worker-0 has started"):
-        old.ends(State.STOPPED)
+        old.ends(PodState.STOPPED)
     assert contents(pods.download().folder) == {"best.pt": "new"}
 
 
 def test_damaged_file_is_not_restored(pods, tmp_path, capsys):
-    pods.start(0).writes({"a": "1", "b": "2"}).ends(State.STOPPED)
+    pods.start(0).writes({"a": "1", "b": "2"}).ends(PodState.STOPPED)
     (tmp_path / "storage/train/results/0a/worker-0/files/a").write_text("x")
     assert pods.start(0).written() == {"b": "2"}
     assert "the script starts without them: 'a'" in capsys.readouterr().err
@@ -278,9 +278,9 @@ def test_damaged_file_is_not_restored(pods, tmp_path, capsys):
 )
 def test_restart_omits_a_restored_path_that_made_the_script_fail(pods, tmp_path, messages, restored):
     old = {"last.pt": "900", "out/log": "old"}
-    pod = pods.start(0, workers=1).writes(old).ends(State.FAILED)
+    pod = pods.start(0, workers=1).writes(old).ends(PodState.FAILED)
     for attempt, message in enumerate(messages, 1):
-        pod.begin(attempt).ends(State.FAILED, message=message)
+        pod.begin(attempt).ends(PodState.FAILED, message=message)
     assert sorted(pod.begin(9).written()) == restored
     assert pod.reported()[0] == ("" if len(restored) == 2 else Outcome.WITHHELD)
     new = dict.fromkeys(old, "new")

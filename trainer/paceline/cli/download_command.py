@@ -13,7 +13,7 @@ from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, size_text
 from paceline.client import Client, Downloaded, StoredTraining, pod_settings
 from paceline.client.download import OnProgress
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
 from paceline_core.manifest.volume_path import VOLUME_SCHEME
@@ -30,7 +30,9 @@ def download(options: argparse.Namespace) -> int:
         url = pod_settings.check_storage_url(name, "download")
         api = Client(options.namespace, options.context).api if url.startswith(VOLUME_SCHEME) else None
         stored = Stored(Location.of_url(url), options.id or "", is_prefix=bool(options.id))
-        if run_ids.GIVEN.fullmatch(url.rpartition("/")[2]) and (exact := Record(stored.location).exact_address(api)):
+        if run_ids.GIVEN.fullmatch(url.rpartition("/")[2]) and (
+            exact := RecordAddress(stored.location).exact_address(api)
+        ):
             training, _, uid = exact.rsplit("/", 2)
             stored = stored if training == url else Stored(Location.of_url(training), uid)
         if options.list:

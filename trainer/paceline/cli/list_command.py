@@ -15,11 +15,11 @@ from paceline.base.terminal import slow_work, standard_streams
 from paceline.base.terminal.text import own_command, printable
 from paceline.client import Client, TrainingInfo, records
 from paceline.client.api import Api
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.diagnosis.reports import formatting
 from paceline_core.errors import SpecError
 from paceline_core.story import events, run_ids, summary
-from paceline_core.story.summary import Summary
+from paceline_core.story.summary import RunSummary
 
 LONGEST = 2000  # Characters shown per message.
 CELL_LENGTH = 100
@@ -37,7 +37,7 @@ class Row:
     name: str
     uid: str
     namespace: str
-    figures: Summary | None
+    figures: RunSummary | None
     status: dict[str, Any] | None = None
     address: str = ""
     problem: str = ""
@@ -53,7 +53,7 @@ class Row:
 def list_runs(options: argparse.Namespace) -> int:
     """Print the runs, newest first. Raises SpecError."""
     address = options.address or options.default_storage
-    record = Record.of_address(address, options.run_as_user) if address else None
+    record = RecordAddress.of_address(address, options.run_as_user) if address else None
     if options.address and "://" not in address and not os.path.isdir(address):
         raise SpecError([f"{address}: there is no such folder; give a location such as pvc://CLAIM or s3://BUCKET"])
     api = None
@@ -100,7 +100,7 @@ def _of_training(training: TrainingInfo, namespace: str) -> Row:
     return Row(training.name, training.uid, training.resource["metadata"].get("namespace", namespace), figures, status)
 
 
-def _stored(record: Record, api: Api | None, options: argparse.Namespace) -> list[Row]:
+def _stored(record: RecordAddress, api: Api | None, options: argparse.Namespace) -> list[Row]:
     url = record.location.url
     try:
         with slow_work.announce(f"reading {url}", standard_streams.say):

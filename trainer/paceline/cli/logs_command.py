@@ -14,7 +14,7 @@ from paceline.client import Client, TrainingInfo, pod_logs, records
 from paceline.client.api import TRAININGS, Api
 from paceline.client.kubectl import KubectlError
 from paceline.client.pod_logs import LogOptions, NoPod
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.diagnosis.reports.sources import run_folders
 from paceline.launch.record import layout
 from paceline.launch.record.stored_logs import LogQuery
@@ -36,7 +36,7 @@ def logs(options: argparse.Namespace) -> int:
     if "://" in name or ("/" in name and options.namespace is None):
         if not records.is_address(name) and run_folders.at(name) is not None:
             raise SpecError([f"{name}: is a run folder, whose logs are plain files; see {Path(name, 'logs')}"])
-        record = Record.of_address(name, options.run_as_user)
+        record = RecordAddress.of_address(name, options.run_as_user)
         return _stored(
             record, Client(options.namespace, options.context).api if record.needs_cluster else None, options
         )
@@ -73,7 +73,7 @@ def _of_training(client: Client, training: TrainingInfo, options: argparse.Names
             for line in log.removesuffix("\n").split("\n") if log else ():
                 print(printable_log_line(line, LONGEST))
             return 0
-    record = Record.of_training(training)
+    record = RecordAddress.of_training(training)
     if record is None:
         raise SpecError([f"{why}: {records.NO_RECORD}"])
     _announce(name, failed)
@@ -91,7 +91,11 @@ def _announce(name: str, failed: str | None) -> None:
 
 
 def _stored(
-    record: Record, api: Api | None, options: argparse.Namespace, pod: str = "", training: TrainingInfo | None = None
+    record: RecordAddress,
+    api: Api | None,
+    options: argparse.Namespace,
+    pod: str = "",
+    training: TrainingInfo | None = None,
 ) -> int:
     query = LogQuery(
         pod=pod or options.replica or DEFAULT_POD,

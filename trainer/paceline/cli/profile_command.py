@@ -14,20 +14,20 @@ from rich.console import Console
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
 from paceline.cli import trace_command
-from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
+from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
 from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.errors import SpecError
 from paceline_core.reporting import profiling
-from paceline_core.reporting.profiling import State
+from paceline_core.reporting.profiling import ProfileState
 
 POLL_SECONDS = 0.25
 WORKER = "worker-"
 GZIP = 16 + zlib.MAX_WBITS
 PROGRESS = {
-    State.RESTING: "waiting, because it has just been profiled",
-    State.WAITING: "waiting for its current step to end",
-    State.RECORDING: "recording",
-    State.EXPORTING: "exporting the trace",
+    ProfileState.RESTING: "waiting, because it has just been profiled",
+    ProfileState.WAITING: "waiting for its current step to end",
+    ProfileState.RECORDING: "recording",
+    ProfileState.EXPORTING: "exporting the trace",
 }
 BUSY = (
     "another profile is running; try again when it has ended, which is at most "
@@ -39,7 +39,7 @@ NO_STEP = "made no optimizer step in {seconds} s; see what it does with `pacelin
 class ProfileAnswer(Answer):
     """A worker's answer to a query of `paceline_core.reporting.profiling`."""
 
-    state: State
+    state: ProfileState
     step: int = 0
     recorded: int = 0
     error: Clean = ""
@@ -53,7 +53,7 @@ def profile(source: TrainingSource, worker: str, steps: int, timeout: int, outpu
         raise SpecError([f"--steps must be from 1 to {profiling.MAX_STEPS}, not {steps}"])
     if output is not None and not output.parent.is_dir():
         raise SpecError([f"{output}: cannot be written: there is no folder {output.parent}"])
-    request = _Request(source, _find_worker(source, worker), timeout)
+    request = _ProfileRequest(source, _find_worker(source, worker), timeout)
     name = request.process.replica
     console = Console(stderr=True)
     try:
@@ -72,7 +72,7 @@ def profile(source: TrainingSource, worker: str, steps: int, timeout: int, outpu
     print(trace_command.HOW_TO_OPEN)
 
 
-def _find_worker(source: TrainingSource, worker: str) -> Process:
+def _find_worker(source: TrainingSource, worker: str) -> PageSource:
     """Return the worker with this name or rank."""
     workers = [process for process in source.processes(profiling.PAGE) if process.replica.startswith(WORKER)]
     found = next((process for process in workers if process.replica in (worker, WORKER + worker)), None)
@@ -83,10 +83,10 @@ def _find_worker(source: TrainingSource, worker: str) -> Process:
     return found
 
 
-class _Request:
+class _ProfileRequest:
     """One request for a worker's profile. `timeout` is how many seconds it may make no progress."""
 
-    def __init__(self, source: TrainingSource, process: Process, timeout: int) -> None:
+    def __init__(self, source: TrainingSource, process: PageSource, timeout: int) -> None:
         self.process = process
         self._source = source
         self._timeout = timeout
@@ -98,14 +98,14 @@ class _Request:
         last: ProfileAnswer | None = None
         shown = ""
         deadline = 0.0
-        while (answer := self._ask(f"&steps={steps}")).state is not State.DONE:
-            if answer != last or answer.state is State.EXPORTING:
+        while (answer := self._ask(f"&steps={steps}")).state is not ProfileState.DONE:
+            if answer != last or answer.state is ProfileState.EXPORTING:
                 deadline = time.monotonic() + self._timeout
             elif time.monotonic() > deadline:
                 raise self._error(NO_STEP.format(seconds=self._timeout))
             last = answer
             text = PROGRESS[answer.state]
-            if answer.state is State.RECORDING:
+            if answer.state is ProfileState.RECORDING:
                 text += f" step {answer.recorded + 1} of {steps}"
             if text != shown:
                 show(shown := text)
@@ -152,8 +152,8 @@ class _Request:
             answer = ProfileAnswer.model_validate(body)
         except ValidationError as error:
             raise self._error(f"returned an invalid answer: {error.errors()[0]['msg']}") from None
-        if answer.state in (State.BUSY, State.FAILED):
-            raise self._error(BUSY if answer.state is State.BUSY else answer.error)
+        if answer.state in (ProfileState.BUSY, ProfileState.FAILED):
+            raise self._error(BUSY if answer.state is ProfileState.BUSY else answer.error)
         return answer
 
     def _error(self, problem: str) -> SpecError:

@@ -9,7 +9,7 @@ from paceline.client import records, selection
 from paceline.client.api import TRAININGS, Api
 from paceline.client.cluster_training import ClusterTraining
 from paceline.client.kubectl import Kubectl
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.client.selection import NAME
 from paceline.client.training_info import TrainingInfo
 from paceline.diagnosis.reports.sources import run_folders
@@ -39,7 +39,7 @@ class RunFinder:
         if run_ids.GIVEN.fullmatch(name) and (self.namespace is not None or run_folders.at(name) is None):
             name = selection.name_or_address(name, self.kubectl, self.namespace, self.storage)
         if "://" in name or (self.namespace is None and records.is_address(name)):
-            return self._download(Record.of_address(name, self.user))
+            return self._download(RecordAddress.of_address(name, self.user))
         if self.namespace is None and (run := run_folders.at(name)) is not None:
             return run
         no_folder = f"{name}: is not a run folder (there is no {run_folders.MANIFEST} in it)"
@@ -57,7 +57,7 @@ class RunFinder:
 
     def of_training(self, training: TrainingInfo, status: Status | None = None) -> Run:
         """Download the record of a training in the cluster, with its current `status` if that is given."""
-        record = Record.of_training(training)
+        record = RecordAddress.of_training(training)
         if record is None:
             raise SpecError([f"{training.name}: has saved no report: {records.NO_RECORD}"])
         return self._download(record, status)
@@ -71,7 +71,7 @@ class RunFinder:
             return ClusterTraining(training.name, namespace, self.kubectl).snapshot().status
         return None
 
-    def _download(self, record: Record, status: Status | None = None) -> Run:
+    def _download(self, record: RecordAddress, status: Status | None = None) -> Run:
         api = Api(self.kubectl, self.namespace) if record.needs_cluster else None
         with slow_work.announce(f"reading {record.location.url}", standard_streams.say):
             return record.download(api, self.parent, status)

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
-from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
+from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
 from paceline.diagnosis.stalls import stacks
 from paceline.diagnosis.stalls.stacks import Stacks
 from paceline_core.errors import SpecError
@@ -40,7 +40,7 @@ def print_stacks(source: TrainingSource) -> None:
         standard_streams.say(f"no stack of {len(problems) - SHOWN} more workers")
 
 
-def _fetch(process: Process) -> dict[int, Stacks] | str:
+def _fetch(process: PageSource) -> dict[int, Stacks] | str:
     """Return the stacks that a process serves, by worker, or an error message."""
     try:
         return {int(worker): stacks.read(data) for worker, data in process.fetch()["workers"].items()}

@@ -13,8 +13,8 @@ from paceline.base import json_text
 from paceline.base.files import private_writing
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
-from paceline.cli.trace_events import MAX_EVENTS, Timeline, TraceAnswer, timeline
-from paceline.diagnosis.reports.sources.training_source import Process, TrainingSource
+from paceline.cli.trace_events import MAX_EVENTS, MergedTrace, TraceAnswer, timeline
+from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
 from paceline_core.errors import SpecError
 
 CONCURRENCY = 16  # Concurrent trace requests.
@@ -39,7 +39,7 @@ def trace(source: TrainingSource, output: Path | None) -> None:
     print(HOW_TO_OPEN)
 
 
-def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]:
+def collect(processes: Sequence[PageSource]) -> tuple[list[TraceAnswer], list[str]]:
     """Fetch the processes' traces concurrently. Return the traces, and an error message for each failed request."""
     traces = []
     problems = []
@@ -57,7 +57,7 @@ def collect(processes: Sequence[Process]) -> tuple[list[TraceAnswer], list[str]]
     return traces, problems
 
 
-def _fetch(process: Process) -> TraceAnswer | str:
+def _fetch(process: PageSource) -> TraceAnswer | str:
     """Return a process's trace, or an error message."""
     try:
         return TraceAnswer.model_validate(process.fetch())
@@ -67,7 +67,7 @@ def _fetch(process: Process) -> TraceAnswer | str:
         return f"{process.replica}: returned an invalid trace: {error.errors()[0]['msg']}"
 
 
-def write(merged: Timeline, path: Path, asked: bool = True) -> int:
+def write(merged: MergedTrace, path: Path, asked: bool = True) -> int:
     """Write the merged trace with `write_data`."""
     return write_data(json_text.dumps(merged.to_json(), separators=(",", ":")).encode(), path, asked)
 

@@ -64,7 +64,7 @@ class TraceAnswer(Answer):
 
 
 @dataclass(frozen=True)
-class Timeline:
+class MergedTrace:
     """The merged trace of all processes."""
 
     events: Sequence[Event]
@@ -90,7 +90,7 @@ class Timeline:
         return ", ".join(parts)
 
 
-def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MAX_EVENTS) -> Timeline:
+def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MAX_EVENTS) -> MergedTrace:
     """Merge the traces into one timeline, keeping roughly the newest `most` events."""
     ordered = sorted(traces, key=lambda t: t.rank)
     times = sorted(time for trace in ordered for time in _times(trace))
@@ -104,7 +104,7 @@ def timeline(traces: Sequence[TraceAnswer], name: str, most: int = MAX_EVENTS) -
     begins = datetime.fromtimestamp(max(0.0, since / 1e6), UTC).isoformat(timespec="milliseconds")
     about = {"run": name, "begins": begins, "made by": f"paceline {__version__}"}
     cut = len(times) > most or any(trace.cut for trace in traces)
-    return Timeline(merge.events, about, len(ordered), merge.arrows, cut, merge.crossed)
+    return MergedTrace(merge.events, about, len(ordered), merge.arrows, cut, merge.crossed)
 
 
 def _times(trace: TraceAnswer) -> Iterator[int]:

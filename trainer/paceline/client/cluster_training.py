@@ -12,9 +12,9 @@ from pydantic import Field, ValidationError
 from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
 from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.reports.sources import local_process
-from paceline.diagnosis.reports.sources.training_source import Process, Snapshot, check_page
+from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, check_page
 from paceline.diagnosis.reports.status_answer import Answer, Clean
-from paceline_core.diagnosis.attempt_progress import Origin
+from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.launch import Role, replicas
 from paceline_core.manifest import validation
@@ -27,7 +27,7 @@ STATUS_SECONDS = 5.0  # A NetworkPolicy that drops the proxy's request shows onl
 UNREACHED = ("Timeout", "ServiceUnavailable", "InternalError", "Forbidden")  # Reasons to try a port-forward instead.
 
 
-class Condition(Answer):
+class ConditionAnswer(Answer):
     """One entry of `status.conditions`."""
 
     type: Clean
@@ -35,7 +35,7 @@ class Condition(Answer):
     message: Clean = ""
 
 
-class Resource(Answer):
+class ResourceStatus(Answer):
     """The status of a DistributedTraining, as the operator writes it."""
 
     phase: Clean = "Pending"
@@ -44,12 +44,12 @@ class Resource(Answer):
     step_origin: Clean | None = Field(default=None, alias="stepOrigin")
     progress: Clean | None = None
     loss: float | None = None
-    conditions: tuple[Condition, ...] = ()
+    conditions: tuple[ConditionAnswer, ...] = ()
 
     def __str__(self) -> str:
         loss = f"loss {self.loss:.4f}" if self.loss is not None else ""
         step = f"step {self.step}" if self.step is not None else ""
-        step += " of its last attempt" if step and self.step_origin == Origin.UNKNOWN else ""
+        step += " of its last attempt" if step and self.step_origin == StepOrigin.UNKNOWN else ""
         slow = next((c.message for c in self.conditions if c.type == "Straggling" and c.status == "True"), "")
         return ", ".join(text for text in (self.message, step, self.progress, loss, slow) if text)
 
@@ -113,7 +113,7 @@ class ClusterTraining:
         """Return the name of the control server's pod, which serves the status. Raises SpecError."""
         return self._first_pod(self._get())
 
-    def processes(self, page: str = "trace") -> Sequence[Process]:
+    def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return every process of the training, with its `trace`, `stacks` or `profile` page."""
         body = self._get()
         resource = self._resource(body)
@@ -122,7 +122,9 @@ class ClusterTraining:
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
         check_page(self.name, spec, page)
-        return [Process(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)]
+        return [
+            PageSource(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)
+        ]
 
     def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[..., Any]:
         # The processes of a worker pod listen on consecutive ports, starting at `page_port`.
@@ -153,9 +155,9 @@ class ClusterTraining:
             return f"there is no training {self.training} in namespace {self.namespace}, and no run folder of that name"
         return f"{self.name}: {error}"
 
-    def _resource(self, body: dict[str, Any]) -> Resource:
+    def _resource(self, body: dict[str, Any]) -> ResourceStatus:
         try:
-            return Resource.model_validate(body.get("status") or {})
+            return ResourceStatus.model_validate(body.get("status") or {})
         except ValidationError as error:
             raise SpecError([f"{self.name}: its status cannot be read: {error.errors()[0]['msg']}"]) from None
 

@@ -22,7 +22,7 @@ from paceline.client import (
 )
 from paceline.client.api import TRAININGS, Api, Object
 from paceline.client.earlier_training import EarlierTraining
-from paceline.client.folder_owner import Owner
+from paceline.client.folder_owner import FolderOwner
 from paceline.client.kubectl import KubectlError
 from paceline.client.storage import Location, Storage
 from paceline.client.submission import CLAIMS, Submission
@@ -55,8 +55,8 @@ class Creation:
         self._warnings = submission.warnings()
         self._stack = ExitStack()
         self._opened: dict[str, Storage] = {}
-        self._owner = Owner(namespace=api.namespace, submitter=api.user())
-        self._earlier_owners: dict[str, Owner | None] = {}  # By the URL of each folder that this training claims.
+        self._owner = FolderOwner(namespace=api.namespace, submitter=api.user())
+        self._earlier_owners: dict[str, FolderOwner | None] = {}  # By the URL of each folder that this training claims.
 
     def run(self, code_store: str | None, replace: bool, fresh: bool, delete: Callable[[str], object]) -> None:
         """Create the training. Raises SpecError.

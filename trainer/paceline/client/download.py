@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paceline.base import json_text
 from paceline.client.storage import Storage
-from paceline.launch.results.result_files import CHANGED, Index, ResultFile, State, pod_order
+from paceline.launch.results.result_files import CHANGED, Index, PodState, ResultFile, pod_order
 from paceline.training.checkpoint.manifest import sha256
 from paceline.training.model import weight_files
 from paceline_core.errors import SpecError
@@ -107,7 +107,7 @@ class Download:
         latest = latest_attempt(self.indexes)
         roles = tuple({pod.rpartition("-")[0] for pod in latest if self.has_part(pod)})
         pods = next(iter(latest.values())).pods if roles else []
-        done = {pod for pod, index in latest.items() if index.state is State.SUCCEEDED or self.has_part(pod)}
+        done = {pod for pod, index in latest.items() if index.state is PodState.SUCCEEDED or self.has_part(pod)}
         return [pod for pod in pods if pod.startswith(roles) and pod not in done]
 
     def _check(self, plan: Mapping[str, ResultFile]) -> None:

@@ -9,7 +9,7 @@ from paceline.base.terminal.text import size_text
 from paceline.client import results, shared_dirs
 from paceline.client.storage import Storage
 from paceline.client.submission import Submission
-from paceline.launch.results.result_files import LATEST, State
+from paceline.launch.results.result_files import LATEST, PodState
 from paceline.launch.results.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 from paceline_core.manifest.checkpoint_policy import Resume
@@ -52,7 +52,7 @@ class EarlierTraining:
     def notice(self, command: str) -> str:
         """Return a warning if this training starts without the files of an unfinished earlier one, or else ""."""
         found = self._found
-        if found is None or self._resumes or self._fresh or not found.files or found.state == State.SUCCEEDED:
+        if found is None or self._resumes or self._fresh or not found.files or found.state == PodState.SUCCEEDED:
             return ""
         shared = "".join(f" --shared-dir {shlex.quote(each)}" for each in found.shared_dirs if each not in self._shared)
         own, separator, of_script = command.partition(" -- ")

@@ -9,7 +9,7 @@ from paceline_core.errors import SpecError
 FILE = "owner.json"
 
 
-class Owner(BaseModel, frozen=True):
+class FolderOwner(BaseModel, frozen=True):
     """The namespace that a folder belongs to, and the last user who submitted a training to it."""
 
     namespace: str
@@ -19,15 +19,15 @@ class Owner(BaseModel, frozen=True):
         return f"{self.submitter} in namespace {self.namespace}"
 
 
-def read(folder: Storage) -> Owner | None:
+def read(folder: Storage) -> FolderOwner | None:
     """Return a folder's owner, or None if it has no record. Raises SpecError."""
     data = folder.read(FILE)
     try:
-        return Owner.model_validate_json(data) if data else None
+        return FolderOwner.model_validate_json(data) if data else None
     except ValidationError:
         raise SpecError([f"{folder.url}/{FILE}: is corrupt"]) from None
 
 
-def write(folder: Storage, owner: Owner) -> None:
+def write(folder: Storage, owner: FolderOwner) -> None:
     """Record a folder's owner. Raises SpecError."""
     folder.write(FILE, json_text.dumps(owner.model_dump()).encode())

@@ -38,7 +38,7 @@ NO_RECORD = "it has no record, which needs --storage, or `record.to`, `results.t
 
 
 @dataclass(frozen=True)
-class Record:
+class RecordAddress:
     """The folder of one record, or that of a training's name, which stands for its newest record.
 
     `fallback` is the folder of the checkpoints, beside which releases up to 0.4.0 have saved a report.
@@ -50,7 +50,7 @@ class Record:
     training: TrainingInfo | None = None
 
     @classmethod
-    def of_training(cls, training: TrainingInfo) -> "Record | None":
+    def of_training(cls, training: TrainingInfo) -> "RecordAddress | None":
         """Return the record of a training, or None if it has none. Raises SpecError."""
         checkpoints = (training.resource["spec"].get("checkpoint") or {}).get("to")
         folder = training.status.get("record", {}).get("location")
@@ -64,7 +64,7 @@ class Record:
         return cls(Location.of_folder(training.resource, folder), fallback, training)
 
     @classmethod
-    def of_address(cls, address: str, user: int | None = None) -> "Record":
+    def of_address(cls, address: str, user: int | None = None) -> "RecordAddress":
         """Return the record at a URL, or in a folder of this machine. Raises SpecError.
 
         A volume is read by a pod, which runs with this user ID, or by default as the trainer image's user.
@@ -139,13 +139,13 @@ def may_have_logs(training: TrainingInfo) -> bool:
     return "record" in training.status and (training.phase != "Pending" or training.attempt > 0)
 
 
-def of_deleted(api: Api, name: str) -> Record:
+def of_deleted(api: Api, name: str) -> RecordAddress:
     """Return the record of a deleted training. Raises SpecError unless it was submitted with --storage."""
     stored = Stored.recorded(api, name)
     if stored is None:
         fix = f"`paceline list STORAGE` also shows deleted ones, which are read from their folder, such as s3://BUCKET/{name}"
         raise SpecError([f"there is no training {name} in namespace {api.namespace}; {fix}"])
-    return Record(stored.location)
+    return RecordAddress(stored.location)
 
 
 def without_prefixes(chunk: bytes, keeps_times: bool) -> bytes:

@@ -18,7 +18,7 @@ from paceline.client.training_info import TrainingInfo
 from paceline.client.waiting_pods import KeepWaiting, WaitingPod
 from paceline.diagnosis.reports.sources.run_folders import RUNS
 from paceline.launch.results import result_files
-from paceline.launch.results.result_files import Index, Results, State
+from paceline.launch.results.result_files import Index, PodIndexes, PodState
 from paceline.launch.results.stored_trainings import StoredTraining
 from paceline_core.errors import SpecError
 from paceline_core.story import run_ids
@@ -102,10 +102,10 @@ class Stored:
             except SpecError:
                 if not held:
                     raise
-                found = Results(self.uid, {})
+                found = PodIndexes(self.uid, {})
             indexes = found.indexes | of_pods
             # A state that may still change gets a folder of its own, so that the next download overwrites nothing.
-            is_final = phase == "Failed" or all(i.state is State.SUCCEEDED for i in latest_attempt(indexes).values())
+            is_final = phase == "Failed" or all(i.state is PodState.SUCCEEDED for i in latest_attempt(indexes).values())
             suffix = "" if is_final else f"-{_time(indexes):%Y%m%d-%H%M%S}"
             download = target.download(self.location.url.rpartition("/")[2], found.uid, suffix)
             for _ in range(TRIES):
@@ -118,7 +118,7 @@ class Stored:
                     break
         files = target.finish(download)
         latest = latest_attempt(download.indexes)
-        succeeded = [pod for pod, index in latest.items() if index.state is State.SUCCEEDED]
+        succeeded = [pod for pod, index in latest.items() if index.state is PodState.SUCCEEDED]
         missing = [pod for pod in next(iter(latest.values())).pods if pod not in succeeded]
         if missing and (phase == "Succeeded" or (not phase and len(succeeded) == len(latest))):
             raise SpecError([f"{missing[0]} has saved no results; the other results are in {download.target}"])
@@ -129,12 +129,12 @@ class Stored:
         with storage.opened(api, self.location) as store:
             return stored_trainings(store)
 
-    def _find(self, store: Storage) -> Results:
+    def _find(self, store: Storage) -> PodIndexes:
         uid = next((each.id for each in stored_trainings(store, self.uid)), self.uid) if self.is_prefix else self.uid
         with slow_work.announce(
             "listing the results, which reads all shared files", standard_streams.say, SLOW_SECONDS
         ):
-            return result_files.decode(store.run("find-results", "", *filter(None, [uid])), Results, store.url)
+            return result_files.decode(store.run("find-results", "", *filter(None, [uid])), PodIndexes, store.url)
 
 
 def stored_trainings(store: Storage, wanted: str = "") -> list[StoredTraining]:
@@ -144,14 +144,16 @@ def stored_trainings(store: Storage, wanted: str = "") -> list[StoredTraining]:
 
 def _state(latest: Mapping[str, Index], phase: str, is_complete: bool) -> str:
     """Return a note on why an attempt's results are incomplete or not final, or "" if they are complete and final."""
-    state = State.worst(index.state for index in latest.values())
+    state = PodState.worst(index.state for index in latest.values())
     notes = []
     if not is_complete or phase == "Failed":
-        when = {State.RUNNING: "while the script was running", State.STOPPED: "after the script was stopped"}
+        when = {PodState.RUNNING: "while the script was running", PodState.STOPPED: "after the script was stopped"}
         at = f" at {_time(latest):%Y-%m-%d %H:%M:%S} UTC" if any(index.time for index in latest.values()) else ""
         notes.append(f"not final: saved{at}, {when.get(state, f'after the script {state}')}")
         notes += [f"the training is {phase}"] if phase else []
-    gaps = [pod for pod, each in latest.items() if each.has_gap or (phase == "Failed" and each.state is State.RUNNING)]
+    gaps = [
+        pod for pod, each in latest.items() if each.has_gap or (phase == "Failed" and each.state is PodState.RUNNING)
+    ]
     if workers := [pod for pod in gaps if pod.startswith("worker")]:
         notes.append(f"a pod of {workers[0]} did not store its last changes, if it had any")
     if unfinished := sorted(folder for each in latest.values() for folder in each.unfinished if folder.endswith("/")):

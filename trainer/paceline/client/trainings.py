@@ -14,7 +14,7 @@ from paceline.client.download import OnProgress
 from paceline.client.held_results import HeldResults
 from paceline.client.kubectl import NO_LOGIN, Kubectl, KubectlError
 from paceline.client.pod_logs import LogOptions
-from paceline.client.records import Record
+from paceline.client.records import RecordAddress
 from paceline.client.results import Downloaded, Stored, Target
 from paceline.client.submission import Submission
 from paceline.client.training_info import TrainingInfo
@@ -92,7 +92,7 @@ class Client:
         try:
             return pod_logs.read(self.api, training, replica, LogOptions(tail))
         except pod_logs.NoPod:
-            record = Record.of_training(training) if records.may_have_logs(training) else None
+            record = RecordAddress.of_training(training) if records.may_have_logs(training) else None
             if record is None:
                 raise
         chunks = record.log(self.api, LogQuery(replica, tail=tail))

@@ -17,7 +17,7 @@ from paceline_core.errors import UsageError
 from paceline_core.lifecycle.devices import CUDA_DEVICES, POD_DEVICES
 
 if TYPE_CHECKING:
-    from paceline.training.worker.training import Training
+    from paceline.training.worker.training import WorkerTraining
 
 PLAIN_LOOP = "train it in a plain loop with paceline.distribute()"
 LOOPBACK = "127.0.0.1"
@@ -28,8 +28,8 @@ def is_worker() -> bool:
     return _launch() is not None
 
 
-def training() -> "Training":
-    """Return this worker's `Training` object."""
+def training() -> "WorkerTraining":
+    """Return this worker's `WorkerTraining` object."""
     found = _training()
     assert found is not None, "only a worker asks for it"
     return found

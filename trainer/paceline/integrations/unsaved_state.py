@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from paceline.base.terminal import script_warnings
 from paceline.integrations import environment
 from paceline.training.recovery.check_files import UNCALLED_HOOKS
-from paceline.training.recovery.resume import Phase
+from paceline.training.recovery.resume import ResumePhase
 
 FRAMEWORKS = ("transformers", "lightning", "pytorch_lightning", "paceline")
 
@@ -48,5 +48,5 @@ def avoid_replay(what: str) -> None:
 
 def warn_if_replaying(what: str) -> None:
     """Warn if this replacement is adding to `what` in a step that it replays."""
-    if environment.training().resume.phase is Phase.REPLAYING:
+    if environment.training().resume.phase is ResumePhase.REPLAYING:
         _warn_once(f"a replacement replayed steps with newer weights, which may have changed {what}")

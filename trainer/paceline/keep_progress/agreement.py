@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from paceline.keep_progress.stop_folder import PEER_FAILED, Stage, StopFolder
+from paceline.keep_progress.stop_folder import PEER_FAILED, StopFolder, StopStage
 
 IDLE_SECONDS = 0.5  # Between polls for a request.
 RETRY_SECONDS = 30.0  # After the store has failed, because torch logs each failure at length.
@@ -42,7 +42,7 @@ TOO_LATE = (
 )
 
 
-class Group(NamedTuple):
+class RankGroup(NamedTuple):
     """The ranks that train together, and their torch.distributed store."""
 
     store: Any
@@ -64,7 +64,7 @@ class Group(NamedTuple):
         return bool(count >= self.size)
 
 
-class Agreement:
+class StopAgreement:
     """One rank's part in the agreement, during one training loop. Only its thread uses the store.
 
     The training thread calls `step_ended` and `close`. `check` runs in that thread at the target, and returns why the
@@ -73,7 +73,7 @@ class Agreement:
 
     def __init__(
         self,
-        group: Group,
+        group: RankGroup,
         folder: StopFolder,
         seconds: float,
         check: Callable[[], str],
@@ -92,7 +92,7 @@ class Agreement:
         self._verdict: str | None = None
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keep-progress", daemon=True)
-        folder.set_stage(Stage.TRAINING)
+        folder.set_stage(StopStage.TRAINING)
         self._thread.start()
 
     def step_ended(self) -> bool:
@@ -129,7 +129,7 @@ class Agreement:
         try:
             if verdict != GO:
                 self._on_change(verdict)
-                self._folder.set_stage(Stage.GAVE_UP, verdict)
+                self._folder.set_stage(StopStage.GAVE_UP, verdict)
         finally:  # The training loop waits for the verdict.
             with self._changed:
                 self._verdict = verdict

@@ -30,7 +30,7 @@ SAMPLE_BYTES = 4096
 
 
 @dataclass(frozen=True)
-class Record:
+class SaveRecord:
     """The record of one complete checkpoint."""
 
     run: str
@@ -44,11 +44,11 @@ class Record:
     format: int = FORMAT
 
 
-class Found(NamedTuple):
+class FoundCheckpoint(NamedTuple):
     """A checkpoint with its record."""
 
     path: Path
-    record: Record
+    record: SaveRecord
 
 
 def begin(path: Path, run: str) -> None:
@@ -66,7 +66,7 @@ def keep_previous(path: Path, run: str) -> None:
         path.replace(_previous(path))
 
 
-def commit(path: Path, record: Record) -> None:
+def commit(path: Path, record: SaveRecord) -> None:
     """Record that all ranks have written a checkpoint. Raises OSError."""
     files = [path] if path.is_file() else [each for each in path.rglob("*") if each.is_file()]
     if not files:
@@ -86,7 +86,7 @@ def refresh(path: Path) -> None:
         _write(path, _with_files(path, record, (name for name in record.sizes if (path / name).is_file())))
 
 
-def complete(folders: Iterable[Path], run: str) -> list[Found]:
+def complete(folders: Iterable[Path], run: str) -> list[FoundCheckpoint]:
     """Return the checkpoints that this training has completed and can resume from, newest first."""
     found = (each for folder in folders for each in _records(folder))
     own = (each for each in found if each.record.run == run and each.record.is_resumable and each.path.exists())
@@ -101,7 +101,7 @@ def incomplete(folders: Iterable[Path], run: str) -> list[Path]:
     return sorted(path for path in paths if path.exists() and _read(path) is None)
 
 
-def is_intact(found: Found) -> bool:
+def is_intact(found: FoundCheckpoint) -> bool:
     """Return True if a checkpoint's files still match its record."""
     with suppress(FileNotFoundError, NotADirectoryError):
         return _with_files(found.path, found.record, found.record.sizes) == found.record
@@ -118,7 +118,7 @@ def set_aside(path: Path, run: str) -> Path:
     return target
 
 
-def _with_files(path: Path, record: Record, names: Iterable[str]) -> Record:
+def _with_files(path: Path, record: SaveRecord, names: Iterable[str]) -> SaveRecord:
     sizes = {name: (path / name).stat().st_size for name in names}
     largest = sorted(sizes, key=lambda name: (sizes[name], name))[-SAMPLED_FILES:]
     return replace(record, sizes=sizes, samples={name: _sample(path / name, sizes[name]) for name in largest})
@@ -134,21 +134,21 @@ def _sample(file: Path, size: int) -> str:
     return digest.hexdigest()[:16]
 
 
-def _records(folder: Path) -> Iterator[Found]:
+def _records(folder: Path) -> Iterator[FoundCheckpoint]:
     for file in (folder / RECORDS).glob("*.json"):
         if (record := _read(folder / file.stem)) is not None:
-            yield Found(folder / file.stem, record)
+            yield FoundCheckpoint(folder / file.stem, record)
 
 
-def _read(path: Path) -> Record | None:
+def _read(path: Path) -> SaveRecord | None:
     """Return a checkpoint's record, or None if it has none that this release can read."""
     with suppress(FileNotFoundError, ValueError, TypeError):
-        record = Record(**json.loads(_record_file(path).read_text()))
+        record = SaveRecord(**json.loads(_record_file(path).read_text()))
         return record if record.format == FORMAT else None
     return None
 
 
-def _write(path: Path, record: Record) -> None:
+def _write(path: Path, record: SaveRecord) -> None:
     private_writing.replace(_record_file(path), json_text.dumps(asdict(record)).encode(), private_writing.USUAL)
 
 

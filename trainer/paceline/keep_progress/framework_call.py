@@ -19,7 +19,7 @@ from paceline.base.files import mounts
 from paceline.base.terminal import script_warnings
 from paceline.keep_progress import checkpoints
 from paceline.keep_progress._torch import process_group
-from paceline.keep_progress.checkpoints import Found, Record
+from paceline.keep_progress.checkpoints import FoundCheckpoint, SaveRecord
 from paceline.keep_progress.keeper import Keeper
 from paceline_core import versions
 
@@ -50,7 +50,7 @@ class Plan(NamedTuple):
 
     problem: str = ""  # Why nothing is kept.
     token: str = ""  # The name of a file that shows whether the folder is shared. It also identifies this call.
-    newest: Found | None = None
+    newest: FoundCheckpoint | None = None
     set_aside: tuple[Path, ...] = ()  # By their former paths.
 
 
@@ -69,7 +69,7 @@ class FrameworkCall:
     """
 
     def __init__(self, keeper: Keeper, folders: Sequence[Path], device: torch.device, settings: object) -> None:
-        self.newest: Found | None = None
+        self.newest: FoundCheckpoint | None = None
         self.set_aside: Sequence[Path] = ()
         self._keeper = keeper
         self._folders = folders
@@ -119,13 +119,13 @@ class FrameworkCall:
                 checkpoints.begin(path, self._run)
         write()
         try:
-            self._finish(path, Record(self._run, self._start, self._call, step, is_last, is_resumable))
+            self._finish(path, SaveRecord(self._run, self._start, self._call, step, is_last, is_resumable))
         except Exception as error:  # The script's own save has succeeded, so it must not fail here.
             script_warnings.warn(NOT_RECORDED, path, error)
             return False
         return True
 
-    def _finish(self, path: Path, record: Record) -> None:
+    def _finish(self, path: Path, record: SaveRecord) -> None:
         if problem := process_group.check_collectives(self._device):
             raise RuntimeError(problem)
         have_finished = self._group.meet(f"{self._token}/{self._saves}", FINISH_SECONDS if self.is_first_rank else 0.0)

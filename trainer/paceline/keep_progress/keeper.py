@@ -24,8 +24,8 @@ from paceline.base._torch.optimizer_hooks import on_any_step
 from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.keep_progress._torch import process_group
-from paceline.keep_progress.agreement import Agreement, Group
-from paceline.keep_progress.stop_folder import VARIABLE, Settings, Stage, StopFolder
+from paceline.keep_progress.agreement import RankGroup, StopAgreement
+from paceline.keep_progress.stop_folder import VARIABLE, StopFolder, StopSettings, StopStage
 from paceline_core.diagnosis.script_progress import WARNING_LENGTH, Keeping
 
 RELEASE_SECONDS = 10.0  # After its save, a rank waits this long for the signal that its pod has held back.
@@ -58,15 +58,15 @@ class Keeper:
     """
 
     def __init__(self, measured: Callable[[], MeasuredRank | None], distributes: Callable[[], bool]) -> None:
-        self.settings = Settings.from_environment(os.environ)
+        self.settings = StopSettings.from_environment(os.environ)
         self.calls = 0  # Of frameworks' training loops.
         self._folder = StopFolder(self.settings.folder)
         self._measured = measured
         self._distributes = distributes
         self._is_in_framework = False
         self._has_stepped = False
-        self._agreement: Agreement | None = None
-        self._group: Group | None = None  # That of the agreement.
+        self._agreement: StopAgreement | None = None
+        self._group: RankGroup | None = None  # That of the agreement.
         self._warning = ""
         on_any_step(lambda *_: None, self._optimizer_stepped)
         atexit.register(self._end_agreement)
@@ -90,13 +90,13 @@ class Keeper:
         """Return why no adapter may act in this process, or "" if one may."""
         return DISTRIBUTES if self._distributes() else ""
 
-    def begin_agreement(self, group: Group, device: torch.device) -> None:
+    def begin_agreement(self, group: RankGroup, device: torch.device) -> None:
         """Start holding stops back until the ranks have agreed on a step."""
         if group.size > 1:
             os.environ.pop(VARIABLE, None)  # Its children are not ranks.
         check = partial(process_group.check_collectives, device)
         self._group = group
-        self._agreement = Agreement(group, self._folder, self.settings.agreement_seconds, check, self._stop_changed)
+        self._agreement = StopAgreement(group, self._folder, self.settings.agreement_seconds, check, self._stop_changed)
         self._report()
 
     def step_ended(self) -> bool:
@@ -109,7 +109,7 @@ class Keeper:
         The script's loop must not just end, or the script would export an unfinished model.
         """
         assert self._group is not None, "the ranks have agreed"
-        self._folder.set_stage(Stage.SAVING)
+        self._folder.set_stage(StopStage.SAVING)
         began = time.monotonic()
         path = save()
         if self._group.rank == 0 and path is not None:
@@ -123,7 +123,7 @@ class Keeper:
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
-        self._folder.set_stage(Stage.SAVED)
+        self._folder.set_stage(StopStage.SAVED)
         time.sleep(RELEASE_SECONDS)
         os._exit(128 + signal.SIGTERM)
 
@@ -153,7 +153,7 @@ class Keeper:
         if self._agreement is None:
             self._look_for_handler(optimizer)
         if self.step_ended():
-            self._folder.set_stage(Stage.SIGNALED)
+            self._folder.set_stage(StopStage.SIGNALED)
             signal.raise_signal(signal.SIGTERM)
 
     def _look_for_handler(self, optimizer: Optimizer) -> None:

@@ -26,7 +26,7 @@ PEER_FAILED = "another process has failed, after which the weights may be wrong"
 
 
 @dataclass(frozen=True)
-class Settings:
+class StopSettings:
     """The settings that a worker's ranks inherit."""
 
     folder: str
@@ -41,12 +41,12 @@ class Settings:
         return {VARIABLE: json_text.dumps(asdict(self))}
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str]) -> Settings:
+    def from_environment(cls, environment: Mapping[str, str]) -> StopSettings:
         """Read the settings from their variable."""
         return cls(**json.loads(environment[VARIABLE]))
 
 
-class Stage(StrEnum):
+class StopStage(StrEnum):
     """The stage of a rank that can keep its progress."""
 
     TRAINING = "training"
@@ -61,7 +61,7 @@ class RankState(NamedTuple):
 
     pid: int
     agent: int  # The PID of the torchrun that has started it, or 0.
-    stage: Stage
+    stage: StopStage
     reason: str
 
 
@@ -89,7 +89,7 @@ class StopFolder:
         """Return True once `cancel` has been called, in any process."""
         return os.path.exists(self._path / CANCELED)
 
-    def set_stage(self, stage: Stage, reason: str = "") -> None:
+    def set_stage(self, stage: StopStage, reason: str = "") -> None:
         """Record the stage of the calling rank."""
         agent = os.getppid() if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") else 0
         self._write(f"{RANK}{os.getpid()}", f"{agent} {stage} {reason}")
@@ -106,7 +106,7 @@ class StopFolder:
             for file in self._path.glob(f"{RANK}*"):
                 with suppress(OSError, ValueError):
                     agent, stage, reason = file.read_text().split(" ", 2)
-                    states.append(RankState(int(file.name.removeprefix(RANK)), int(agent), Stage(stage), reason))
+                    states.append(RankState(int(file.name.removeprefix(RANK)), int(agent), StopStage(stage), reason))
         return states
 
     def _write(self, name: str, text: str) -> None:

@@ -57,7 +57,7 @@ RESOURCES = {Phase.DATA: Resource.INPUT, Phase.LINK: Resource.PEERS, Phase.WAIT:
 
 
 @dataclass(frozen=True)
-class Entry:
+class AccountEntry:
     """One entry of the account: a share of the mean step."""
 
     share: Number
@@ -72,7 +72,7 @@ class Account:
     """The mean step of the workers. The shares of its entries add up to 1, and the largest comes first."""
 
     step_seconds: Number
-    entries: Annotated[tuple[Entry, ...], Meta(max_length=MAX_ENTRIES)]
+    entries: Annotated[tuple[AccountEntry, ...], Meta(max_length=MAX_ENTRIES)]
     steps: Count = 0  # Of one worker, without those of its warm-up.
     device_idle: Number | None = None  # The share in which the device waited for the host.
     notes: Annotated[tuple[str, ...], Meta(max_length=MAX_ENTRIES)] = ()
@@ -92,7 +92,9 @@ def of(workers: Sequence[Samples], facts: Sequence[WorkerFacts]) -> Account | No
         resource = RESOURCES.get(stack.phase, Resource.DEVICE if stack.is_device_busy else Resource.HOST)
         groups[name, stack.has_gradients or not is_own, resource][stack] = seconds / step
     shares = samples.summed(*(each for key, group in groups.items() for each in _entries(*key, group)))
-    entries = sorted((Entry(share, *key) for key, share in shares.items() if share > 0), key=lambda each: -each.share)
+    entries = sorted(
+        (AccountEntry(share, *key) for key, share in shares.items() if share > 0), key=lambda each: -each.share
+    )
     idle = sum(each.share for each in entries if each.resource in (Resource.HOST, Resource.INPUT))
     is_sampled = any(stack.phase is not Phase.WAIT for each in workers for stack in each.stacks)
     notes = [note for each in facts for note in each.notes]

@@ -11,8 +11,8 @@ from paceline_core.diagnosis.findings import Finding, FindingCause
 from paceline_core.diagnosis.losses import MIN_COST, Period
 from paceline_core.diagnosis.measurements import WARM_UP_STEPS, Work, WorkerFacts, reporting
 from paceline_core.diagnosis.samples import Lines, Samples, Stack, WorkerSamples
-from paceline_core.diagnosis.slowdowns import Slowdown, Slowdowns
-from paceline_core.diagnosis.what_if import Losses
+from paceline_core.diagnosis.slowdowns import Slowdowns, StepGrowth
+from paceline_core.diagnosis.what_if import TimeLosses
 
 MIN_STEPS = MIN_ROUNDS - 2 * WARM_UP_STEPS  # Steps that the baseline learns before any is analyzed.
 MARK_SECONDS = 2.0  # The window of recent steps advances in strides of this much training time.
@@ -25,7 +25,7 @@ class Analysis:
     """
 
     def __init__(self, facts: Sequence[WorkerFacts], in_lockstep: bool = True) -> None:
-        self.whole = Losses.empty(len(facts))
+        self.whole = TimeLosses.empty(len(facts))
         self.samples = [WorkerSamples(samples.limit_for(len(facts))) for _ in facts]
         # The samples of some workers when the latest two blocks of steps began. They may be ahead of the steps.
         self._at_blocks = deque[list[Samples]]([[]], maxlen=2)
@@ -50,7 +50,7 @@ class Analysis:
                 self._analyze(*each)
             self._unanalyzed.clear()
 
-    def recent(self) -> Losses:
+    def recent(self) -> TimeLosses:
         """Return the losses of about the last WINDOW_SECONDS, but of at least MIN_ROUNDS steps."""
         return self.whole.since(self._marks[0])
 
@@ -72,7 +72,9 @@ class Analysis:
             self._account = inputs, account.of(*inputs)
         return self._account[1]
 
-    def _explain(self, losses: Losses, slowdowns: Mapping[FindingCause, Slowdown], is_recent: bool) -> list[Finding]:
+    def _explain(
+        self, losses: TimeLosses, slowdowns: Mapping[FindingCause, StepGrowth], is_recent: bool
+    ) -> list[Finding]:
         def lines(worker: int) -> Lines:
             return self.samples[worker].lines(is_recent)
 

@@ -14,7 +14,7 @@ from paceline_core.bounds import Count, Seconds, Token
 from paceline_core.diagnosis.script_progress import LOCATION_LENGTH, MAX_SAVES, MAX_SLOW_LINES
 
 
-class Origin(StrEnum):
+class StepOrigin(StrEnum):
     """The answer to the question of where a start has begun."""
 
     NEW = "New"  # At step 0, with no earlier work to continue.

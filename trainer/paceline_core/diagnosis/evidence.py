@@ -124,7 +124,7 @@ class CallCount:
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
+class PeriodMeans:
     """The means per step over a range of one rank's steps."""
 
     first_step: bounds.LongCount
@@ -156,8 +156,8 @@ class Resources:
 class EarlyAndLate:
     """One rank's first and latest steps. Each period is at most about a quarter of its run."""
 
-    early: Period
-    late: Period
+    early: PeriodMeans
+    late: PeriodMeans
     first: Resources | None = None
     last: Resources | None = None
 

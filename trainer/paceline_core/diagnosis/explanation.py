@@ -9,11 +9,11 @@ from dataclasses import replace
 from paceline_core.diagnosis import samples, wording
 from paceline_core.diagnosis.baseline import lower_quartile
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause
-from paceline_core.diagnosis.losses import MIN_COST, Loss, Period
+from paceline_core.diagnosis.losses import MIN_COST, LostTime, Period
 from paceline_core.diagnosis.measurements import WorkerFacts, reporting
-from paceline_core.diagnosis.samples import Activity, Lines, Part
+from paceline_core.diagnosis.samples import Activity, Lines, StepPart
 from paceline_core.diagnosis.shared_losses import SharedLosses
-from paceline_core.diagnosis.what_if import PER_WORKER, Losses
+from paceline_core.diagnosis.what_if import PER_WORKER, TimeLosses
 
 # A named worker exceeds the others by these seconds per step, and by this share of the worst worker's excess.
 MIN_EXCESS = 0.001
@@ -34,7 +34,7 @@ def explain(period: Period) -> list[Finding]:
         return []
     if _waits_for_streams(period):
         period = period._replace(facts=[replace(each, blind_spot=OTHER_STREAMS) for each in period.facts])
-    found: list[Loss] = []
+    found: list[LostTime] = []
     remaining = defaultdict[FindingCause, float](float, losses.shared)
     unsure = _with_unseen_waits(period)
     for cause in PER_WORKER:
@@ -63,7 +63,7 @@ def _waits_for_streams(period: Period) -> bool:
     """
     least = MIN_COST * period.losses.seconds / period.losses.steps
     lines = filter(None, map(period.lines, samples.spread_over(reporting(period.facts))))
-    waits = [samples.select(each, [Part.WAIT], [Activity.STREAM]) for each in lines]
+    waits = [samples.select(each, [StepPart.WAIT], [Activity.STREAM]) for each in lines]
     unshared = (sum(own[line] for line in own if any(line not in other for other in waits)) for own in waits)
     return any(seconds >= least for seconds in unshared)
 
@@ -83,7 +83,7 @@ def _with_unseen_waits(period: Period) -> set[int]:
     return {worker for worker in slow if 2 * counts[facts[worker].stage] > sizes[facts[worker].stage]}
 
 
-def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) -> Iterator[Loss]:
+def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) -> Iterator[LostTime]:
     """Yield the time lost to the slow workers in `gaps`, with the lines on which they differ from the others.
 
     A worker whose extra compute time is in code that the others do not run is blamed on the script, and not on its
@@ -93,9 +93,9 @@ def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) 
     others = [rank for rank in reporting(period.facts) if rank not in gaps and period.facts[rank].stage in stages]
     usual = samples.mean(map(period.lines, samples.spread_over(others)))
 
-    def loss(named: FindingCause, workers: Collection[int], lines: Lines) -> Loss:
+    def loss(named: FindingCause, workers: Collection[int], lines: Lines) -> LostTime:
         seconds = sum(period.losses.lost[cause][worker] for worker in workers)
-        return Loss(named, seconds, lines, {worker: gaps[worker] for worker in workers})
+        return LostTime(named, seconds, lines, {worker: gaps[worker] for worker in workers})
 
     if cause is not FindingCause.COMPUTE:
         own = period.lines(max(gaps, key=gaps.__getitem__))
@@ -109,11 +109,11 @@ def _of_workers(period: Period, cause: FindingCause, gaps: Mapping[int, float]) 
         yield loss(FindingCause.SCRIPT, scripts, extra[max(scripts, key=gaps.__getitem__)])
     if machines := [worker for worker in gaps if worker not in scripts]:
         worst = max(machines, key=gaps.__getitem__)
-        calls = samples.select(samples.beyond(period.lines(worst), usual), [Part.STEP], [Activity.MODEL_CALL])
+        calls = samples.select(samples.beyond(period.lines(worst), usual), [StepPart.STEP], [Activity.MODEL_CALL])
         yield loss(cause, machines, calls if usual and sum(calls.values()) >= gaps[worst] / 2 else {})
 
 
-def _at_fault(losses: Losses, cause: FindingCause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
+def _at_fault(losses: TimeLosses, cause: FindingCause, facts: Sequence[WorkerFacts]) -> dict[int, float]:
     """Return the workers that lose significantly more time to `cause` than their peers.
 
     Each is mapped to its mean excess in seconds per step.

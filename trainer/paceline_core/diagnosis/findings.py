@@ -34,7 +34,7 @@ MACHINE_CAUSES = frozenset({FindingCause.COMPUTE, FindingCause.DATA, FindingCaus
 
 
 @dataclass(frozen=True, slots=True)
-class Location:
+class SourceLocation:
     """A line of code."""
 
     file: str
@@ -57,7 +57,7 @@ class Finding:
     advice: str  # Empty if no change is known to help.
     stage: int | None = None  # The pipeline stage with the most work.
     since_step: int | None = None  # The step at which all workers became slower than they had been.
-    location: Location | None = None  # The innermost line of the user's code, or else of a library.
+    location: SourceLocation | None = None  # The innermost line of the user's code, or else of a library.
     worst: int | None = None  # The slowest of the workers.
     gain: bounds.Number | None = None  # The share of the step time that the advice can save.
 

@@ -9,11 +9,11 @@ last report of an attempt still counts if it arrives after the failure.
 
 While the workers train, only the training knows how the time is spent. Each report holds the cumulative times of its
 process, and the increase is scaled to the time between the last steps of two reports. A missed report therefore loses
-nothing. The first report of a new `Start` says where it has resumed, and so how many steps it repeats. The time in
-which it repeats them is rework.
+nothing. The first report of a new `ScriptStart` says where it has resumed, and so how many steps it repeats. The time
+in which it repeats them is rework.
 
-For each failure that ends an attempt, the caller also notes in a `Restart` how far it has come. Those times change no
-total. They only divide the pause between two starts.
+For each failure that ends an attempt, the caller also notes in a `RestartTimes` how far it has come. Those times change
+no total. They only divide the pause between two starts.
 """
 
 from collections.abc import Mapping
@@ -22,12 +22,12 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 from paceline_core.bounds import Count, Number, Token
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin, SavedWeights, SlowLines
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, SavedWeights, SlowLines, StepOrigin
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.diagnosis.script_progress import MAX_SAVES
 from paceline_core.diagnosis.time_spent import PRODUCTIVE, TimeSpent
 from paceline_core.reporting import status_fields
-from paceline_core.reporting.status_fields import ALWAYS, ExactTime, Stored
+from paceline_core.reporting.status_fields import ALWAYS, ExactTime, InStatus
 from paceline_core.status import GoodputStatus
 
 MAX_STARTS = 1000  # The latest ones are kept.
@@ -50,12 +50,12 @@ UNTIL_IT_TRAINS = (Stage.PENDING, Stage.STARTUP, Stage.RESTART)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start:
+class ScriptStart:
     """One start of the script that has made steps."""
 
     attempt: Annotated[Count, "Its attempt."]
     id: Annotated[Token, "Its ID, because a command may start the script several times."] = ""
-    origin: Annotated[Origin, "Where it began. With Unknown, its steps count from its own beginning."]
+    origin: Annotated[StepOrigin, "Where it began. With Unknown, its steps count from its own beginning."]
     first_step: Annotated[Count, "The step from which it continued."]
     last_step: Annotated[Count, "The last step that it is known to have made."]
     is_complete: Annotated[bool, "Whether it has certainly made no later step."] = False
@@ -77,7 +77,7 @@ class Start:
     @property
     def is_restart(self) -> bool:
         """Return True if it continues or repeats the work of an earlier start."""
-        return self.origin is not Origin.NEW and bool(self.pause_seconds or self.repeated_steps is not None)
+        return self.origin is not StepOrigin.NEW and bool(self.pause_seconds or self.repeated_steps is not None)
 
     @property
     def lost_seconds(self) -> float:
@@ -97,7 +97,7 @@ class Start:
 
 
 @dataclass(frozen=True)
-class Restart:
+class RestartTimes:
     """The times at which the restart after one failed attempt has advanced. Each is None until then."""
 
     attempt: Annotated[Count, "The attempt that has failed."]
@@ -106,7 +106,7 @@ class Restart:
     released: Annotated[ExactTime | None, "When the backoff had ended too, if there was one."] = None
     running: Annotated[ExactTime | None, "When all workers of the next attempt were running."] = None
 
-    def advanced(self, now: float, *, has_stopped: bool, is_released: bool, is_running: bool) -> "Restart":
+    def advanced(self, now: float, *, has_stopped: bool, is_released: bool, is_running: bool) -> "RestartTimes":
         """Return the restart with `now` as the time of each condition that holds for the first time."""
         now = round(now, 3)
         stopped = self.stopped or (now if has_stopped else None)
@@ -119,31 +119,33 @@ class Restart:
 class Ledger:
     """A training's productive and lost seconds up to `until`, and the stage it has been in since."""
 
-    until: Annotated[ExactTime, "The time up to which this breakdown is complete.", Stored("accountedTime")]
+    until: Annotated[ExactTime, "The time up to which this breakdown is complete.", InStatus("accountedTime")]
     stage: Annotated[Stage, "The stage that later time is attributed to.", ALWAYS] = Stage.PENDING
-    productive: Annotated[Number, "Time spent on productive training.", Stored("productiveSeconds", always=True)] = 0.0
+    productive: Annotated[Number, "Time spent on productive training.", InStatus("productiveSeconds", always=True)] = (
+        0.0
+    )
     lost: Annotated[
         SecondsByReason,
         "Time lost: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown.",
-        Stored("lostSeconds", always=True),
+        InStatus("lostSeconds", always=True),
     ] = field(default_factory=dict)
     reported: Annotated[
         SecondsByReason,
         "Cumulative seconds that the latest start had reported at that time.",
-        Stored("told", always=True),
+        InStatus("told", always=True),
     ] = field(default_factory=dict)
     step: Annotated[Count, "Last step of the latest start.", ALWAYS] = 0
     repeated_steps: Annotated[Count, "Steps that are known to be repeated after restarts and suspensions.", ALWAYS] = 0
     reached_step: Annotated[Count, "Greatest step of earlier starts. Time spent on steps up to it is rework."] = 0
     suspensions: Annotated[Count, "Number of suspensions since the first pods."] = 0
     suspended_seconds: Annotated[Number, "Duration of those that have ended."] = 0.0
-    suspended_at: Annotated[ExactTime | None, "When the current one began.", Stored("suspendedTime")] = None
+    suspended_at: Annotated[ExactTime | None, "When the current one began.", InStatus("suspendedTime")] = None
     suspended_since_step: Annotated[Number, "The part of suspendedSeconds that follows the last step."] = 0.0
     starts: Annotated[
-        tuple[Annotated[Start, "One start."], ...], "The ten latest starts of the script that have made steps."
+        tuple[Annotated[ScriptStart, "One start."], ...], "The ten latest starts of the script that have made steps."
     ] = ()
     restarts: Annotated[
-        tuple[Annotated[Restart, "One restart."], ...], "The ten latest restarts of all processes after a failure."
+        tuple[Annotated[RestartTimes, "One restart."], ...], "The ten latest restarts of all processes after a failure."
     ] = ()
     first_step: Annotated[Count, "The step at which the training began."] = 0
     first_checksum: Annotated[Token, "A checksum of a few of the weights with which it began."] = ""
@@ -178,15 +180,15 @@ class Ledger:
         return self.productive + sum(self.lost.values())
 
     @property
-    def latest(self) -> Start | None:
+    def latest(self) -> ScriptStart | None:
         """Return the latest start that has made steps."""
         return self.starts[-1] if self.starts else None
 
-    def restart_after(self, attempt: int) -> Restart | None:
+    def restart_after(self, attempt: int) -> RestartTimes | None:
         """Return the restart after the failure of this attempt, or None if none was noted."""
         return next((each for each in reversed(self.restarts) if each.attempt == attempt), None)
 
-    def with_restart(self, restart: Restart) -> "Ledger":
+    def with_restart(self, restart: RestartTimes) -> "Ledger":
         """Return the ledger with a new restart, or with a later state of its latest one."""
         earlier = (each for each in self.restarts if each.attempt != restart.attempt)
         return replace(self, restarts=(*earlier, restart)[-MAX_STARTS:])
@@ -242,7 +244,7 @@ def settled(ledger: Ledger, now: float) -> Ledger:
     return _add(ledger, {str(ledger.stage): now - ledger.until}, now)
 
 
-def _is_of(start: Start | None, report: TimeSpent) -> bool:
+def _is_of(start: ScriptStart | None, report: TimeSpent) -> bool:
     return start is not None and start.id == report.progress.id and bool(start.id or start.attempt == report.attempt)
 
 
@@ -285,10 +287,10 @@ def _begin_start(ledger: Ledger, report: TimeSpent, last_step_at: float) -> Ledg
         began = max(ledger.until, min(began, ledger.suspended_at or began))
         reason = str(ledger.stage)
         if ledger.stage not in UNTIL_IT_TRAINS:  # The command has started the script again.
-            reason = Loss.STARTUP if origin is Origin.NEW else Loss.RESTART
+            reason = Loss.STARTUP if origin is StepOrigin.NEW else Loss.RESTART
         ledger = replace(_add(ledger, {reason: began - ledger.until}, began), reported={})
     pause = ledger.until - previous.ended - ledger.suspended_since_step if previous else 0.0
-    start = Start(
+    start = ScriptStart(
         attempt=report.attempt,
         id=progress.id,
         origin=origin,
@@ -298,8 +300,8 @@ def _begin_start(ledger: Ledger, report: TimeSpent, last_step_at: float) -> Ledg
         pause_seconds=round(max(0.0, pause), 3),
         suspended_seconds=ledger.suspended_since_step,
     )
-    if origin is Origin.NEW or not _has_work(ledger):
-        checksum = "" if origin is Origin.UNKNOWN else progress.checksum
+    if origin is StepOrigin.NEW or not _has_work(ledger):
+        checksum = "" if origin is StepOrigin.UNKNOWN else progress.checksum
         ledger = replace(ledger, first_step=progress.first_step, first_checksum=checksum, reached_step=0, saves=())
     elif progress.resumed_from is None:
         ledger = replace(ledger, reached_step=0, saves=())
@@ -316,12 +318,12 @@ def _has_work(ledger: Ledger) -> bool:
     return bool(ledger.starts or ledger.reached_step)
 
 
-def _origin(ledger: Ledger, progress: AttemptProgress) -> Origin:
+def _origin(ledger: Ledger, progress: AttemptProgress) -> StepOrigin:
     """Return the origin of a new start. Not every reporter knows whether the training has made steps before."""
-    origin = next((each for each in Origin if each == progress.origin), Origin.UNKNOWN)
-    is_unmeasured = origin is Origin.UNKNOWN and not progress.id
-    if not _has_work(ledger) and (origin is Origin.STARTED_OVER or is_unmeasured):
-        return Origin.NEW
+    origin = next((each for each in StepOrigin if each == progress.origin), StepOrigin.UNKNOWN)
+    is_unmeasured = origin is StepOrigin.UNKNOWN and not progress.id
+    if not _has_work(ledger) and (origin is StepOrigin.STARTED_OVER or is_unmeasured):
+        return StepOrigin.NEW
     return origin
 
 

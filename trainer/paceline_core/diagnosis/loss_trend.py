@@ -19,7 +19,7 @@ JUMP = 1.5
 PHASE_STEPS = 10
 
 
-class Block(NamedTuple):
+class LossBlock(NamedTuple):
     """The losses of some consecutive steps."""
 
     step: int  # The first.
@@ -34,7 +34,7 @@ class LossTrend:
     def __init__(self, first: float) -> None:
         self.start = abs(first)  # Or the loss with which the latest phase began, if that is higher.
         self._values: list[float] = []
-        self._blocks = deque[Block](maxlen=RELAPSE_BLOCKS)
+        self._blocks = deque[LossBlock](maxlen=RELAPSE_BLOCKS)
         self._best = math.inf  # The lowest median of this phase.
         self._blocks_since_best = 0  # Since the latest block that was near it.
         self._relapsed_blocks = 0
@@ -48,7 +48,7 @@ class LossTrend:
         if len(self._values) == BLOCK_STEPS:
             values = self._values
             self._values = []
-            self._add_block(Block(step - BLOCK_STEPS + 1, min(values), statistics.median(values), max(values)))
+            self._add_block(LossBlock(step - BLOCK_STEPS + 1, min(values), statistics.median(values), max(values)))
 
     def divergence(self, should_fall: bool) -> str | None:
         """Describe how the loss has diverged, or return None.
@@ -92,7 +92,7 @@ class LossTrend:
         self._values = []
         self._blocks.clear()
 
-    def _add_block(self, block: Block) -> None:
+    def _add_block(self, block: LossBlock) -> None:
         self._blocks.append(block)
         self._best = min(self._best, block.median)
         progress = self.start - self._best

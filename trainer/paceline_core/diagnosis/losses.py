@@ -8,8 +8,8 @@ from typing import NamedTuple
 from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.diagnosis.samples import Lines, Stack
-from paceline_core.diagnosis.slowdowns import Slowdown
-from paceline_core.diagnosis.what_if import Losses
+from paceline_core.diagnosis.slowdowns import StepGrowth
+from paceline_core.diagnosis.what_if import TimeLosses
 
 MIN_COST = 0.05
 
@@ -17,9 +17,9 @@ MIN_COST = 0.05
 class Period(NamedTuple):
     """The measurements of a range of steps. `facts` is indexed by rank, and `lines` and `stacks` take a rank."""
 
-    losses: Losses
+    losses: TimeLosses
     facts: Sequence[WorkerFacts]
-    slowdowns: Mapping[FindingCause, Slowdown]
+    slowdowns: Mapping[FindingCause, StepGrowth]
     lines: Callable[[int], Lines]
     stacks: Callable[[int], Mapping[Stack, float]]  # Of the whole run.
     earlier: Lines  # The workers' lines before the latest slowdown.
@@ -41,7 +41,7 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True)
-class Loss:
+class LostTime:
     """The time lost to one cause in a period, which is unrelated to the model's loss.
 
     `seconds` is the total, and `lines` holds the seconds per step of the lines that were sampled for it.
@@ -51,5 +51,5 @@ class Loss:
     seconds: float
     lines: Lines = field(default_factory=dict)
     gaps: Mapping[int, float] = field(default_factory=dict)  # The workers at fault, with their excess per step.
-    slowdown: Slowdown | None = None
+    slowdown: StepGrowth | None = None
     kind: Kind | None = None

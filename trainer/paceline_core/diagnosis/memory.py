@@ -64,7 +64,7 @@ class MemoryStatus:
         return [each for each in self.growth if each.part in PARTS and each.is_urgent]
 
 
-class Reading(NamedTuple):
+class MemoryReading(NamedTuple):
     """One measurement of a part of the memory: its size, and the bytes that are left until its limit."""
 
     seconds: float
@@ -73,7 +73,7 @@ class Reading(NamedTuple):
     room: int
 
 
-def _slope(old: Reading, new: Reading) -> float:
+def _slope(old: MemoryReading, new: MemoryReading) -> float:
     """Return the growth per step, which stays the same when a training's speed changes."""
     return (new.size - old.size) / (new.steps - old.steps)
 
@@ -82,11 +82,11 @@ class _Window:
     """A window of the latest memory readings at one time scale. Each point is a minimum, so that peaks do not count."""
 
     def __init__(self) -> None:
-        self.points = deque[Reading](maxlen=POINTS)
+        self.points = deque[MemoryReading](maxlen=POINTS)
         self.added = 0
         self._record = 0  # The largest size until the window's start. Growing back to it, as in each epoch, is no leak.
 
-    def add(self, point: Reading) -> None:
+    def add(self, point: MemoryReading) -> None:
         self.points.append(point)
         self.added += 1
         self._record = max(self._record, self.points[0].size)
@@ -113,10 +113,10 @@ class Trend:
         self.is_level = False
         self._part = part
         self._windows = [_Window() for _ in range(WINDOWS)]
-        self._onset: Reading | None = None
+        self._onset: MemoryReading | None = None
         self._ends_at = 0.0
 
-    def add(self, reading: Reading) -> None:
+    def add(self, reading: MemoryReading) -> None:
         """Add a reading, and update `growth` and `is_level`."""
         point = reading
         for window in self._windows:
@@ -139,7 +139,7 @@ class Trend:
             has_risen = size - oldest.size >= max(LEAST_BYTES, LEAST_SHARE * size)
             self.is_level = self.growth is None and not has_risen and room >= (1 - URGENT_SHARE) * oldest.room
 
-    def _measure(self, onset: Reading, steady: list[_Window], room: int) -> Growth | None:
+    def _measure(self, onset: MemoryReading, steady: list[_Window], room: int) -> Growth | None:
         first, *_, last = steady[0].points
         rate = (last.size - first.size) / (last.seconds - first.seconds)
         grown = max(1, last.size - onset.size)

@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from paceline_core.diagnosis.findings import FindingCause
-from paceline_core.diagnosis.losses import Kind, Loss
+from paceline_core.diagnosis.losses import Kind, LostTime
 from paceline_core.diagnosis.measurements import Phase, WorkerFacts
-from paceline_core.diagnosis.samples import Activity, Line
+from paceline_core.diagnosis.samples import Activity, CodeLine
 from paceline_core.statements import Statement
 
 FREE_CPU = 0.5  # A loader process needs about this much of an idle CPU.
@@ -24,10 +24,10 @@ class Seen:
     affected or a typical worker.
     """
 
-    loss: Loss
+    loss: LostTime
     cost: float
     step_seconds: float
-    line: Line | None
+    line: CodeLine | None
     facts: WorkerFacts
 
     @property

@@ -14,7 +14,7 @@ Anything else is unknown.
 import math
 from typing import NamedTuple
 
-from paceline_core.diagnosis.attempt_progress import Origin
+from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.diagnosis.health import HealthReason, HealthWarning
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.script_progress import Framework, StartEvidence
@@ -39,40 +39,44 @@ WITH_HANDLER = "with runPolicy.keepProgress, a SIGTERM handler can also save bef
 PATH_LENGTH = 120
 
 
-class Resume(NamedTuple):
+class StartingPoint(NamedTuple):
     """The point at which a script has started. The fields are those of `AttemptProgress`."""
 
-    origin: Origin
+    origin: StepOrigin
     first_step: int = 0
     resumed_from: int | None = None
 
 
-def judge(start: StartEvidence, earlier: Ledger | None) -> Resume | None:
+def judge(start: StartEvidence, earlier: Ledger | None) -> StartingPoint | None:
     """Return where a script has started, or None if its next steps will show that.
 
     `earlier` is the training's ledger, or None if there were earlier attempts but nothing is known about them.
     """
     previous = earlier.latest if earlier else None
     if previous is not None and previous.id == start.id:  # A replaced coordinator sees the same start again.
-        return Resume(previous.origin, previous.first_step)
+        return StartingPoint(previous.origin, previous.first_step)
     counter = _counter(start)
     if earlier is not None and (saved_step := _saved_step(start, earlier)) is not None:
-        return _at_save(start, counter, saved_step, has_own_steps=bool(previous and previous.origin != Origin.UNKNOWN))
+        return _at_save(
+            start, counter, saved_step, has_own_steps=bool(previous and previous.origin != StepOrigin.UNKNOWN)
+        )
     if counter is None and start.awaits_scheduler:
         return None
     if earlier is None:
-        return Resume(Origin.RESUMED, counter) if counter else Resume(Origin.UNKNOWN)
+        return StartingPoint(StepOrigin.RESUMED, counter) if counter else StartingPoint(StepOrigin.UNKNOWN)
     if previous is not None:
-        is_comparable = previous.origin != Origin.UNKNOWN and not previous.has_stages
+        is_comparable = previous.origin != StepOrigin.UNKNOWN and not previous.has_stages
         found = _after_restart(start, counter, earlier)
         return (
-            found._replace(resumed_from=found.first_step) if is_comparable and found.origin != Origin.UNKNOWN else found
+            found._replace(resumed_from=found.first_step)
+            if is_comparable and found.origin != StepOrigin.UNKNOWN
+            else found
         )
     if counter:
-        return Resume(Origin.RESUMED, counter, counter)
+        return StartingPoint(StepOrigin.RESUMED, counter, counter)
     # A state without a counter, such as a momentum, shows a resume but not its step.
     is_unknown = counter is None and (start.has_optimizer_state or earlier.reached_step)
-    return Resume(Origin.UNKNOWN) if is_unknown else Resume(Origin.NEW)
+    return StartingPoint(StepOrigin.UNKNOWN) if is_unknown else StartingPoint(StepOrigin.NEW)
 
 
 def _counter(start: StartEvidence) -> int | None:
@@ -92,13 +96,13 @@ def _saved_step(start: StartEvidence, earlier: Ledger) -> int | None:
     return steps.pop() if len(steps) == 1 and start.weights != earlier.first_checksum else None
 
 
-def _at_save(start: StartEvidence, counter: int | None, saved_step: int, has_own_steps: bool) -> Resume:
+def _at_save(start: StartEvidence, counter: int | None, saved_step: int, has_own_steps: bool) -> StartingPoint:
     if start.framework_step is None and has_own_steps:
-        return Resume(Origin.RESUMED, saved_step, saved_step)
-    return Resume(Origin.UNKNOWN if counter is None else Origin.RESUMED, counter or 0, saved_step)
+        return StartingPoint(StepOrigin.RESUMED, saved_step, saved_step)
+    return StartingPoint(StepOrigin.UNKNOWN if counter is None else StepOrigin.RESUMED, counter or 0, saved_step)
 
 
-def _after_restart(start: StartEvidence, counter: int | None, earlier: Ledger) -> Resume:
+def _after_restart(start: StartEvidence, counter: int | None, earlier: Ledger) -> StartingPoint:
     """Return where a script has started whose weights are not those of a known save."""
     beginning = earlier.first_step
     has_first_weights = bool(start.weights) and start.weights == earlier.first_checksum
@@ -106,15 +110,15 @@ def _after_restart(start: StartEvidence, counter: int | None, earlier: Ledger) -
     if step:
         # A training that began at a checkpoint is right to return to it, until it has saved a later one.
         has_ignored_saves = step == beginning and any(each.step > step for each in earlier.saves)
-        return Resume(Origin.STARTED_OVER if has_ignored_saves else Origin.RESUMED, step)
+        return StartingPoint(StepOrigin.STARTED_OVER if has_ignored_saves else StepOrigin.RESUMED, step)
     # A script that saves in a way that is not seen, and has no counter, may also load in such a way.
     has_loaded_nothing = not start.may_have_loaded and (start.has_optimizer_state is False or bool(earlier.saves))
-    return Resume(Origin.STARTED_OVER if step == 0 or has_loaded_nothing else Origin.UNKNOWN)
+    return StartingPoint(StepOrigin.STARTED_OVER if step == 0 or has_loaded_nothing else StepOrigin.UNKNOWN)
 
 
-def warnings(start: StartEvidence, resume: Resume, earlier: Ledger, last_step: int) -> list[HealthWarning]:
+def warnings(start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int) -> list[HealthWarning]:
     """Return the warnings about what a start has lost. `last_step` is that of the start before."""
-    if resume.origin is Origin.STARTED_OVER:
+    if resume.origin is StepOrigin.STARTED_OVER:
         return [HealthWarning(HealthReason.STARTED_OVER, _started_over(start, resume, earlier, last_step))]
     step = resume.resumed_from
     if step and step != earlier.first_step and start.has_optimizer_state is False:
@@ -125,7 +129,7 @@ def warnings(start: StartEvidence, resume: Resume, earlier: Ledger, last_step: i
     return []
 
 
-def _started_over(start: StartEvidence, resume: Resume, earlier: Ledger, last_step: int) -> str:
+def _started_over(start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int) -> str:
     lost = "its earlier steps"
     if resume.resumed_from is not None:
         lost = _work(max(0, last_step - resume.resumed_from), earlier)

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from paceline_core.backports import StrEnum, zip
 from paceline_core.diagnosis.attribution import MIN_ROUNDS, WINDOW_SECONDS
-from paceline_core.diagnosis.findings import FindingCause, Location
+from paceline_core.diagnosis.findings import FindingCause, SourceLocation
 from paceline_core.diagnosis.measurements import Phase, Work
 
 MAX_DEPTH = 64  # Frames of a stack.
@@ -25,7 +25,7 @@ MAX_STRETCH = 4  # Stacks stand for at most this multiple of their sampled time,
 K = TypeVar("K")
 
 
-class Part(StrEnum):
+class StepPart(StrEnum):
     """The part of a step in which a sample was taken."""
 
     DATA = "data"
@@ -60,30 +60,30 @@ class Activity(StrEnum):
 
 COMPUTING = (Activity.OPERATOR, Activity.MODEL_CALL)
 USERS = frozenset(Activity) - {Activity.PACELINE}
-PARTS = dict.fromkeys(Phase, Part.STEP) | {
-    Phase.DATA: Part.DATA,
-    Phase.BETWEEN: Part.BETWEEN,
-    Phase.COLLECTION: Part.COLLECTION,
-    Phase.LINK: Part.WAIT,
-    Phase.WAIT: Part.WAIT,
+PARTS = dict.fromkeys(Phase, StepPart.STEP) | {
+    Phase.DATA: StepPart.DATA,
+    Phase.BETWEEN: StepPart.BETWEEN,
+    Phase.COLLECTION: StepPart.COLLECTION,
+    Phase.LINK: StepPart.WAIT,
+    Phase.WAIT: StepPart.WAIT,
 }
 SAMPLED_PARTS = {
-    FindingCause.DATA: Part.DATA,
-    FindingCause.BETWEEN_STEPS: Part.BETWEEN,
-    FindingCause.GARBAGE_COLLECTION: Part.COLLECTION,
+    FindingCause.DATA: StepPart.DATA,
+    FindingCause.BETWEEN_STEPS: StepPart.BETWEEN,
+    FindingCause.GARBAGE_COLLECTION: StepPart.COLLECTION,
 }
 
 
-class Line(NamedTuple):
+class CodeLine(NamedTuple):
     """A line of code, and the library function under it. Lines that are too rare to keep have no location."""
 
-    part: Part
+    part: StepPart
     activity: Activity
-    location: Location | None = None
+    location: SourceLocation | None = None
     call: str = ""
 
 
-Lines = Mapping[Line, float]  # Seconds.
+Lines = Mapping[CodeLine, float]  # Seconds.
 Frames = tuple[str, ...]  # Outermost first.
 
 
@@ -102,7 +102,7 @@ class Samples(NamedTuple):
 
     steps: int = 0
     seconds: float = 0.0
-    lines: Mapping[Line, float] = {}
+    lines: Mapping[CodeLine, float] = {}
     stacks: Mapping[Stack, float] = {}
     phases: Mapping[Phase, float] = {}  # Earlier releases report none.
     is_on_device: bool = False  # The phases are the device's, while the samples are the host's.
@@ -112,7 +112,7 @@ class Samples(NamedTuple):
         return Samples(
             self.steps + other.steps,
             self.seconds + other.seconds,
-            _bounded(summed(self.lines, other.lines), limit, lambda line, _: Line(line.part, line.activity)),
+            _bounded(summed(self.lines, other.lines), limit, lambda line, _: CodeLine(line.part, line.activity)),
             _bounded(summed(self.stacks, other.stacks), limit, _known_caller),
             summed(self.phases, other.phases),
             self.is_on_device or other.is_on_device,
@@ -125,12 +125,12 @@ class Samples(NamedTuple):
         """
         if not (self.steps and self.phases):
             return _scaled(self.lines, self.seconds / self.steps if self.steps else 0.0)
-        divided: dict[Line, float] = {}
-        for part in Part:
+        divided: dict[CodeLine, float] = {}
+        for part in StepPart:
             own = select(self.lines, [part])
             seconds = sum(seconds for phase, seconds in self.phases.items() if PARTS[phase] is part)
             if self.is_on_device:
-                seconds = min(sum(own.values()), self.seconds if part is Part.DEVICE else seconds)
+                seconds = min(sum(own.values()), self.seconds if part is StepPart.DEVICE else seconds)
             divided |= _scaled(own, seconds / self.steps)
         return divided
 
@@ -220,7 +220,7 @@ def mean(tables: Iterable[Mapping[K, float]]) -> dict[K, float]:
     return {key: seconds / len(known) for key, seconds in summed(*known).items()}
 
 
-def select(lines: Lines, parts: Collection[Part], activities: Collection[Activity] = tuple(Activity)) -> Lines:
+def select(lines: Lines, parts: Collection[StepPart], activities: Collection[Activity] = tuple(Activity)) -> Lines:
     """Return the lines of these parts and activities."""
     return {line: seconds for line, seconds in lines.items() if line.part in parts and line.activity in activities}
 
@@ -230,10 +230,10 @@ def beyond(lines: Lines, usual: Lines) -> Lines:
     return {line: seconds - usual.get(line, 0.0) for line, seconds in lines.items() if seconds > usual.get(line, 0.0)}
 
 
-def by_location(lines: Lines) -> list[tuple[Line, float]]:
+def by_location(lines: Lines) -> list[tuple[CodeLine, float]]:
     """Return (most costly entry, total seconds) for each location in the code, the largest total first."""
-    totals = defaultdict[Location, float](float)
-    main: dict[Location, Line] = {}
+    totals = defaultdict[SourceLocation, float](float)
+    main: dict[SourceLocation, CodeLine] = {}
     for line, seconds in sorted(lines.items(), key=lambda item: -item[1]):
         if line.location is not None:
             totals[line.location] += seconds
@@ -255,8 +255,8 @@ def other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
     """
     if not usual:
         return {}
-    stretch = _stretch(*(_totals(select(each, [Part.STEP], COMPUTING)) for each in (lines, usual)))
-    lines = select(lines, [Part.STEP], USERS - {Activity.MODEL_CALL, Activity.LAUNCHING})
+    stretch = _stretch(*(_totals(select(each, [StepPart.STEP], COMPUTING)) for each in (lines, usual)))
+    lines = select(lines, [StepPart.STEP], USERS - {Activity.MODEL_CALL, Activity.LAUNCHING})
     own = _totals(lines)
     known = _totals(usual)
     operator_limit, limit = (0.0, RARE) if is_throttled else (RARE, 1.0)
@@ -268,11 +268,11 @@ def other_code(lines: Lines, usual: Lines, is_throttled: bool = False) -> Lines:
     return other
 
 
-def _totals(lines: Lines) -> dict[Location | None, float]:
+def _totals(lines: Lines) -> dict[SourceLocation | None, float]:
     return {line.location: seconds for line, seconds in by_location(lines)}
 
 
-def _stretch(own: Mapping[Location | None, float], usual: Mapping[Location | None, float]) -> float:
+def _stretch(own: Mapping[SourceLocation | None, float], usual: Mapping[SourceLocation | None, float]) -> float:
     """Return the factor by which the lines are slower than usual: the time-weighted median, and at least 1."""
     ratios = sorted((own.get(location, 0.0) / seconds, seconds) for location, seconds in usual.items() if seconds)
     passed = accumulate(seconds for _, seconds in ratios)

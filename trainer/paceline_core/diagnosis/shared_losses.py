@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.findings import FindingCause
-from paceline_core.diagnosis.losses import MIN_COST, Kind, Loss, Period
+from paceline_core.diagnosis.losses import MIN_COST, Kind, LostTime, Period
 from paceline_core.diagnosis.measurements import reporting
-from paceline_core.diagnosis.samples import COMPUTING, Activity, Line, Lines, Part, select
-from paceline_core.diagnosis.slowdowns import Slowdown
+from paceline_core.diagnosis.samples import COMPUTING, Activity, CodeLine, Lines, StepPart, select
+from paceline_core.diagnosis.slowdowns import StepGrowth
 
 # Every training has an exchange, some jitter and some work of its own, so these need a higher cost.
 MIN_COSTS = {FindingCause.COMMUNICATION: 0.2, FindingCause.SERVER: 0.2, FindingCause.UNKNOWN: 0.1}
@@ -31,16 +31,16 @@ MISTAKES: dict[Activity, Claim] = {
 WAITS = {Activity.COLLECTIVE: Kind.COLLECTIVES, Activity.SHARDS: Kind.SHARDS, Activity.STREAM: Kind.STREAMS}
 
 
-def _claim(line: Line) -> Claim | None:
-    if line.part not in (Part.STEP, Part.BETWEEN) or line.activity in (*COMPUTING, Activity.PACELINE):
+def _claim(line: CodeLine) -> Claim | None:
+    if line.part not in (StepPart.STEP, StepPart.BETWEEN) or line.activity in (*COMPUTING, Activity.PACELINE):
         return None
-    return MISTAKES.get(line.activity, SCRIPT if line.part is Part.STEP else BETWEEN)
+    return MISTAKES.get(line.activity, SCRIPT if line.part is StepPart.STEP else BETWEEN)
 
 
 def _by_kind(lines: Lines) -> dict[Kind | None, float]:
     """Return the seconds of each kind of wait. None stands for the exchange of gradients, and comes first."""
     seconds = dict.fromkeys((None, *WAITS.values()), 0.0)
-    for line, spent in select(lines, [Part.WAIT]).items():
+    for line, spent in select(lines, [StepPart.WAIT]).items():
         seconds[WAITS.get(line.activity)] += spent
     return seconds
 
@@ -59,21 +59,21 @@ class SharedLosses:
         self._facts = [period.facts[rank] for rank in ranks]
         workers = [lines for lines in map(period.lines, ranks) if lines]
         self._mean = samples.mean(workers)
-        self._is_sampled = any(line.part is not Part.WAIT for line in self._mean)
+        self._is_sampled = any(line.part is not StepPart.WAIT for line in self._mean)
         # What one worker spends beyond the others is that worker's loss, so a fast worker's lines count.
         self._claimed: dict[Claim, Lines] = {}
         for claim in dict.fromkeys(filter(None, map(_claim, self._mean))):
             own = ({line: seconds for line, seconds in each.items() if _claim(line) == claim} for each in workers)
             self._claimed[claim] = sorted(own, key=self._seconds)[(len(workers) - 1) // 4]
 
-    def notable(self) -> list[Loss]:
+    def notable(self) -> list[LostTime]:
         """Return the losses that are large enough for a finding."""
         own = [self._data(), self._between_steps(), *self._in_step()]
         plain = (FindingCause.SERVER, FindingCause.UNEVEN_BATCHES, FindingCause.UNEVEN_STAGES)
         found = [*self._with_garbage(own), *self._communication(), self._jitter(), *map(self._of_clocks, plain)]
         return [loss for loss in found if self._is_notable(loss)]
 
-    def _is_notable(self, loss: Loss) -> bool:
+    def _is_notable(self, loss: LostTime) -> bool:
         if loss.kind is Kind.ANOMALY_DETECTION:  # Most of its cost is hidden in the backward pass.
             return loss.seconds > 0
         least = MIN_LAUNCHING_COST if loss.kind is Kind.LAUNCHING else MIN_COSTS.get(loss.cause, MIN_COST)
@@ -88,22 +88,22 @@ class SharedLosses:
         usual = max(MIN_ROUTINE_SECONDS * self._losses.steps, MIN_ROUTINE_COST * self._losses.seconds)
         return seconds if seconds > usual or claim[1] is Kind.ANOMALY_DETECTION else 0.0
 
-    def _of_clocks(self, cause: FindingCause, lines: Lines | None = None) -> Loss:
+    def _of_clocks(self, cause: FindingCause, lines: Lines | None = None) -> LostTime:
         """Return the time lost to a cause, as the timers measured it. After a slowdown, keep only lines that grew."""
         slowdown = self._period.slowdowns.get(cause)
         lines = lines or {}
         grown = samples.beyond(lines, self._period.earlier) if slowdown else {}
         lines = {line: lines[line] for line in grown if grown[line] >= max(grown.values()) / 2} or lines
-        return Loss(cause, self._timed[cause], lines, slowdown=slowdown)
+        return LostTime(cause, self._timed[cause], lines, slowdown=slowdown)
 
-    def _data(self) -> Loss:
+    def _data(self) -> LostTime:
         loss = self._of_clocks(FindingCause.DATA, samples.of_cause(FindingCause.DATA, self._mean))
         starts = self._claimed.get((FindingCause.DATA, None), {})  # Of an evaluation's loader.
         return replace(loss, seconds=loss.seconds + self._seconds(starts), lines={**loss.lines, **starts})
 
-    def _between_steps(self) -> Loss:
+    def _between_steps(self) -> LostTime:
         """Return the loss from the script's own work between steps."""
-        lines = select(self._mean, [Part.BETWEEN])
+        lines = select(self._mean, [StepPart.BETWEEN])
         has_grown = FindingCause.BETWEEN_STEPS in self._period.slowdowns
         # A line that no cause claims counts only if the time between steps has grown.
         accepted = (BETWEEN, None) if has_grown else (BETWEEN,)
@@ -113,13 +113,13 @@ class SharedLosses:
         share = self._seconds(own) / self._seconds(lines) if self._seconds(lines) else float(not self._is_sampled)
         return replace(loss, seconds=max(timed * share, self._routine(BETWEEN)))
 
-    def _in_step(self) -> list[Loss]:
+    def _in_step(self) -> list[LostTime]:
         """Return the losses within a step: known mistakes, and a slowdown of all workers.
 
         A slowdown that is mostly in code outside the model is attributed to that code.
         """
         found = {
-            claim: Loss(claim[0], self._routine(claim), lines, kind=claim[1])
+            claim: LostTime(claim[0], self._routine(claim), lines, kind=claim[1])
             for claim, lines in self._claimed.items()
             if claim[0] in (FindingCause.SCRIPT, FindingCause.SETTINGS)
         }
@@ -129,14 +129,14 @@ class SharedLosses:
         if not grown or self._seconds(grown) < slower.seconds / 2:
             return [*found.values(), slower]
         claim = _claim(max(grown, key=grown.__getitem__)) or SCRIPT
-        loss = found.pop(claim, Loss(FindingCause.SCRIPT, 0.0))
+        loss = found.pop(claim, LostTime(FindingCause.SCRIPT, 0.0))
         seconds = max(loss.seconds, slower.seconds)
         return [
             *found.values(),
             replace(loss, seconds=seconds, lines={**grown, **loss.lines}, slowdown=slower.slowdown),
         ]
 
-    def _with_garbage(self, losses: list[Loss]) -> list[Loss]:
+    def _with_garbage(self, losses: list[LostTime]) -> list[LostTime]:
         """Return `losses` with the garbage collection pauses included.
 
         They are added to the entry whose main line triggers most of them, or else as a separate entry.
@@ -152,11 +152,11 @@ class SharedLosses:
                     return [joined if each is loss else each for each in losses]
         return [*losses, pauses]
 
-    def _communication(self) -> Iterator[Loss]:
+    def _communication(self) -> Iterator[LostTime]:
         """Yield the losses from the time in which all workers wait, split by the kind of collective."""
         whole = self._of_clocks(FindingCause.COMMUNICATION)
-        waits = select(self._mean, [Part.WAIT])
-        kinds = {kind: select(waits, [Part.WAIT], [activity]) for activity, kind in WAITS.items()}
+        waits = select(self._mean, [StepPart.WAIT])
+        kinds = {kind: select(waits, [StepPart.WAIT], [activity]) for activity, kind in WAITS.items()}
         shares = {kind: self._seconds(lines) / (self._seconds(waits) or 1.0) for kind, lines in kinds.items()}
         slowdowns = self._slowdowns_of_waits(whole.slowdown)
         for kind, share in shares.items():
@@ -166,9 +166,9 @@ class SharedLosses:
         gradients = whole.seconds * (1 - sum(shares.values()))
         exchanges = max(1, min(each.script.exchanges for each in self._facts))
         yield replace(whole, seconds=gradients / exchanges, slowdown=slowdowns.get(None))
-        yield Loss(FindingCause.SETTINGS, gradients * (1 - 1 / exchanges), kind=Kind.NEEDLESS_EXCHANGES)
+        yield LostTime(FindingCause.SETTINGS, gradients * (1 - 1 / exchanges), kind=Kind.NEEDLESS_EXCHANGES)
 
-    def _slowdowns_of_waits(self, whole: Slowdown | None) -> dict[Kind | None, Slowdown]:
+    def _slowdowns_of_waits(self, whole: StepGrowth | None) -> dict[Kind | None, StepGrowth]:
         """Divide a slowdown of all waits among the kinds that have grown. None stands for the exchange of gradients."""
         if whole is None:
             return {}
@@ -184,17 +184,17 @@ class SharedLosses:
             parts[kind] = replace(whole, before=before, after=before + added)
         return parts
 
-    def _jitter(self) -> Loss:
+    def _jitter(self) -> LostTime:
         """Return the loss from delays that hit different workers in turn, including any caused by too few CPUs."""
         loss = self._of_clocks(FindingCause.UNKNOWN)
         cpu = sorted((each.cpu for each in self._facts), key=lambda each: each.waiting)[(len(self._facts) - 1) // 4]
         if not cpu.is_contended or cpu.processes * cpu.threads <= cpu.available:
             return loss
-        in_step = select(self._mean, [Part.STEP])
-        share = self._seconds(select(in_step, [Part.STEP], COMPUTING)) / self._seconds(in_step) if in_step else 1.0
+        in_step = select(self._mean, [StepPart.STEP])
+        share = self._seconds(select(in_step, [StepPart.STEP], COMPUTING)) / self._seconds(in_step) if in_step else 1.0
         runnable = cpu.running + cpu.waiting
         delayed = 1 - (cpu.running / runnable) ** cpu.threads  # An operator waits for the last of its threads.
         work = min(
             runnable * self._losses.seconds, share * max(0.0, self._losses.compute - self._timed[FindingCause.COMPUTE])
         )
-        return Loss(FindingCause.SETTINGS, loss.seconds + delayed * work, kind=Kind.TOO_FEW_CPUS)
+        return LostTime(FindingCause.SETTINGS, loss.seconds + delayed * work, kind=Kind.TOO_FEW_CPUS)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from paceline_core.diagnosis.baseline import MAX_GROWTH
 from paceline_core.diagnosis.findings import FindingCause
 from paceline_core.diagnosis.measurements import Phase
-from paceline_core.diagnosis.what_if import StepLosses
+from paceline_core.diagnosis.what_if import StepTimeLosses
 
 # Steps are compared in blocks of at least this size.
 BLOCK_STEPS = 20
@@ -30,7 +30,7 @@ PARTS = (
 
 
 @dataclass(frozen=True)
-class Slowdown:
+class StepGrowth:
     """The growth of one part of the step, from `before` to `after` seconds, which began at `step`."""
 
     cause: FindingCause
@@ -57,8 +57,8 @@ class Slowdowns:
     """A comparison of each block of steps with the mean of all earlier blocks that were not slow."""
 
     def __init__(self) -> None:
-        self.current: Slowdown | None = None
-        self._latest: dict[FindingCause, Slowdown] = {}
+        self.current: StepGrowth | None = None
+        self._latest: dict[FindingCause, StepGrowth] = {}
         self._added = Counter[FindingCause]()  # The seconds that each cause's slowdowns have added to the run.
         self._start_again(workers=0)
 
@@ -80,7 +80,7 @@ class Slowdowns:
         self._steps = 0
         self._unexplained = Counter[FindingCause]()  # All seconds of each part that have not counted as growth.
 
-    def add(self, number: int, step: StepLosses) -> dict[FindingCause, float]:
+    def add(self, number: int, step: StepTimeLosses) -> dict[FindingCause, float]:
         """Add a step. If it ends a slow block, return the seconds by which the block's routine work has grown."""
         if len(step.workers) != self._workers:  # Those that remain may always have been slower than the others.
             self._start_again(len(step.workers))
@@ -112,12 +112,12 @@ class Slowdowns:
             before[cause] = statistics.median(sample.parts[cause] for sample in self._history[:PERIODS])
             added[cause] = max(0.0, self._unexplained[cause] - before[cause] * self._steps)
         phase = self._grown_phase(block) if cause is FindingCause.COMPUTE else None
-        self.current = self._latest[cause] = Slowdown(cause, start, before[cause], now[cause], is_steady, phase)
+        self.current = self._latest[cause] = StepGrowth(cause, start, before[cause], now[cause], is_steady, phase)
         self._added.update({cause: added[cause]})
         self._unexplained.subtract(added)
         return {part: added[part] for part in step.routine}  # The other parts count as lost in every step already.
 
-    def costing(self, seconds: float) -> dict[FindingCause, Slowdown]:
+    def costing(self, seconds: float) -> dict[FindingCause, StepGrowth]:
         """Return the latest slowdown of each cause whose slowdowns have added at least this much time to the run."""
         return {cause: slowdown for cause, slowdown in self._latest.items() if self._added[cause] >= seconds}
 

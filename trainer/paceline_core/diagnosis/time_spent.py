@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.goodput import Loss
 from paceline_core.status import GoodputStatus, Status, Summary
 
@@ -29,7 +29,9 @@ class TimeSpent:
         if report.progress is not None:
             return cls.of_progress(report.progress, report.goodput, at, attempt)
         # The training has made no step, or is not measured.
-        return cls(_seconds(report.goodput), AttemptProgress(origin=Origin.UNKNOWN, step=report.version), at, attempt)
+        return cls(
+            _seconds(report.goodput), AttemptProgress(origin=StepOrigin.UNKNOWN, step=report.version), at, attempt
+        )
 
     @classmethod
     def of_progress(

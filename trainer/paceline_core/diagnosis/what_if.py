@@ -30,7 +30,7 @@ PER_WORKER = (
 )
 
 
-class StepLosses(NamedTuple):
+class StepTimeLosses(NamedTuple):
     """The analysis of one step's lost time, in seconds. Each list has one value for each of `workers`."""
 
     seconds: float
@@ -46,7 +46,7 @@ class StepLosses(NamedTuple):
     phases: Mapping[Phase, float]  # Of the worker that computed least.
 
 
-def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_lockstep: bool) -> StepLosses:
+def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_lockstep: bool) -> StepTimeLosses:
     """Analyze a step that `baseline` has learned. `stages` holds the work of each pipeline stage's workers.
 
     In lockstep, the step lasts until the latest worker is done. Otherwise, each worker loses only its own time, and
@@ -82,7 +82,7 @@ def analyze(stages: Mapping[int, Mapping[int, Work]], baseline: Baseline, in_loc
     size = sum([work.size for work in works]) / len(works)
     periodic = max(0.0, between - baseline.between)
     phases = min(works, key=lambda work: work.compute).phases()
-    return StepLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size, periodic, phases)
+    return StepTimeLosses(seconds, workers, excess, _by_cause(costs, excess), shared, routine, size, periodic, phases)
 
 
 def _compute_excess(
@@ -139,8 +139,8 @@ def _by_cause(costs: list[float], excess: Mapping[FindingCause, list[float]]) ->
 
 
 @dataclass
-class Losses:
-    """The lost time of many steps: the sum of their `StepLosses`. The lists are indexed by rank."""
+class TimeLosses:
+    """The lost time of many steps: the sum of their `StepTimeLosses`. The lists are indexed by rank."""
 
     excess: dict[FindingCause, list[float]]
     squares: dict[FindingCause, list[float]]  # Of the excess, to tell a slow worker from chance.
@@ -153,12 +153,12 @@ class Losses:
     periodic: float = 0.0
 
     @classmethod
-    def empty(cls, world_size: int) -> "Losses":
+    def empty(cls, world_size: int) -> "TimeLosses":
         """Return the sum of no steps."""
         excess, squares, lost, freezes = ({cause: [0.0] * world_size for cause in PER_WORKER} for _ in range(4))
         return cls(excess, squares, lost, freezes)
 
-    def add(self, step: StepLosses) -> None:
+    def add(self, step: StepTimeLosses) -> None:
         """Add a step."""
         for cause, values in step.excess.items():
             if not any(values):
@@ -177,7 +177,7 @@ class Losses:
         self.steps += 1
         self.periodic += step.periodic
 
-    def since(self, earlier: "Losses") -> "Losses":
+    def since(self, earlier: "TimeLosses") -> "TimeLosses":
         """Return the sum of the steps that were added after `earlier` was copied."""
         excess, squares, lost, freezes = (
             {cause: list(map(operator.sub, now[cause], then[cause])) for cause in PER_WORKER}
@@ -186,9 +186,9 @@ class Losses:
         shared = self.shared.copy()
         shared.subtract(earlier.shared)
         totals = self.compute - earlier.compute, self.seconds - earlier.seconds, self.steps - earlier.steps
-        return Losses(excess, squares, lost, freezes, shared, *totals, self.periodic - earlier.periodic)
+        return TimeLosses(excess, squares, lost, freezes, shared, *totals, self.periodic - earlier.periodic)
 
-    def copy(self) -> "Losses":
+    def copy(self) -> "TimeLosses":
         """Return a copy that later steps do not change."""
         excess, squares, lost, freezes = ({cause: own.copy() for cause, own in each.items()} for each in self.tables())
         return replace(self, excess=excess, squares=squares, lost=lost, freezes=freezes, shared=self.shared.copy())

@@ -7,11 +7,11 @@ from dataclasses import replace
 from paceline_core import statements
 from paceline_core.diagnosis import account, remedies, samples
 from paceline_core.diagnosis.findings import MACHINE_CAUSES, Finding, FindingCause
-from paceline_core.diagnosis.losses import Kind, Loss, Period
+from paceline_core.diagnosis.losses import Kind, LostTime, Period
 from paceline_core.diagnosis.measurements import Phase, WorkerFacts, reporting
 from paceline_core.diagnosis.remedies import Seen
-from paceline_core.diagnosis.samples import Activity, Line, Stack
-from paceline_core.diagnosis.what_if import Losses
+from paceline_core.diagnosis.samples import Activity, CodeLine, Stack
+from paceline_core.diagnosis.what_if import TimeLosses
 from paceline_core.statements import Statement
 
 POWER_LIMIT = "its power limit"  # As workers report it in `gpu_limits`.
@@ -77,7 +77,7 @@ REASONS: tuple[Statement[Seen], ...] = (
 )
 
 
-def finding(loss: Loss, period: Period) -> Finding:
+def finding(loss: LostTime, period: Period) -> Finding:
     """Build the finding, with its evidence and advice, for one source of lost time in a period."""
     losses, facts = period.losses, period.facts
     worst = max(loss.gaps, key=loss.gaps.__getitem__, default=None)
@@ -120,7 +120,7 @@ def duration(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
-def _call(line: Line, stacks: Mapping[Stack, float]) -> str:
+def _call(line: CodeLine, stacks: Mapping[Stack, float]) -> str:
     """Return the deepest function called from a line that accounts for most of that line's time."""
     assert line.location is not None, "only a named line has a call"
     frame = f"{line.location.function} ({line.location.file}:{line.location.line})"
@@ -134,7 +134,7 @@ def _call(line: Line, stacks: Mapping[Stack, float]) -> str:
 
 
 def _of_workers(
-    loss: Loss, losses: Losses, worst: WorkerFacts, facts: Sequence[WorkerFacts]
+    loss: LostTime, losses: TimeLosses, worst: WorkerFacts, facts: Sequence[WorkerFacts]
 ) -> tuple[str, Kind | None]:
     cause = loss.cause
     gap = statistics.fmean(loss.gaps.values())
@@ -168,7 +168,7 @@ def _held_clock(worker: WorkerFacts, others: Sequence[int], extra: float) -> str
     )
 
 
-def _of_nobody(loss: Loss, per_step: float, facts: WorkerFacts) -> str:
+def _of_nobody(loss: LostTime, per_step: float, facts: WorkerFacts) -> str:
     subject = loss.kind or loss.cause
     cpu = facts.cpu
     if subject is Kind.TOO_FEW_CPUS:

@@ -24,7 +24,7 @@ JOINED = "ranks have joined the process group"
 NO_RENDEZVOUS = f"no rank has started, because the launcher waits in its rendezvous for the other nodes; {CHECK_NODES}"
 
 
-class Stage(StrEnum):
+class StartStage(StrEnum):
     """A stage of a process's startup, before it trains."""
 
     RENDEZVOUS = auto()  # It is a launcher that waits for the other nodes.
@@ -46,7 +46,7 @@ class Starting:
 
 
 @dataclass(frozen=True)
-class Group:
+class AwaitedGroup:
     """The evidence about a process group that some ranks wait for."""
 
     sizes: Sequence[int] = ()  # The world sizes that its ranks have, in ascending order.
@@ -67,7 +67,7 @@ class Group:
         return f"from {self.sizes[0]:,} to {self.sizes[-1]:,}"
 
 
-HINTS: tuple[Statement[Group], ...] = (
+HINTS: tuple[Statement[AwaitedGroup], ...] = (
     Statement("the ranks disagree about the world size, {0.bounds}", lambda group: len(group.sizes) > 1),
     Statement("several processes have rank {0.repeated[0]}; give each a rank of its own", lambda group: group.repeated),
     Statement(
@@ -91,9 +91,9 @@ def describe(processes: Sequence[Starting], training: Collection[int] = ()) -> s
     ranks = [each for each in processes if each.rank is not None]
     if ranks:
         return who_is_missing(processes, training) or f"no rank has trained yet: {_positions(ranks)}"
-    if any(each.stage == Stage.RENDEZVOUS for each in processes):
+    if any(each.stage == StartStage.RENDEZVOUS for each in processes):
         return NO_RENDEZVOUS
-    if scripts := [each for each in processes if each.stage != Stage.LAUNCHER]:
+    if scripts := [each for each in processes if each.stage != StartStage.LAUNCHER]:
         return f"the training has not begun: the script is at {scripts[-1].position.line}"
     return "no rank has started, although the launcher is running" if processes else NO_PROCESS
 
@@ -106,18 +106,18 @@ def waits_for_peers(sentence: str) -> bool:
 def who_is_missing(processes: Sequence[Starting], training: Collection[int] = ()) -> str | None:
     """Describe which ranks have joined the process group and which are missing, or return None if none is joining."""
     ranks = [each for each in processes if each.rank is not None]
-    joining = [each for each in ranks if each.stage == Stage.JOINING]
+    joining = [each for each in ranks if each.stage == StartStage.JOINING]
     if not joining:
         return None
-    callers = [each for each in ranks if each.stage != Stage.ALONE]
+    callers = [each for each in ranks if each.stage != StartStage.ALONE]
     sizes = sorted({each.world_size or 1 for each in callers})
     joined = {each.rank for each in callers} | set(training)
-    group = Group(
+    group = AwaitedGroup(
         sizes,
         len(joined),
         sorted(set(range(sizes[-1])) - {each.rank for each in ranks} - joined),
         sorted(rank for rank, count in Counter(each.rank or 0 for each in callers).items() if count > 1),
-        [each.position.line for each in processes if each.rank is None and each.stage == Stage.ALONE],
+        [each.position.line for each in processes if each.rank is None and each.stage == StartStage.ALONE],
     )
     seen = f"{len(joined):,} of {sizes[-1]:,} {JOINED}: {_positions(ranks)}"
     return "; ".join(filter(None, (seen, statements.first(HINTS, group))))

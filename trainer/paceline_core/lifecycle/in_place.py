@@ -47,7 +47,7 @@ VARIABLES = tuple(
 )
 
 
-class Message(BaseModel):
+class LinkMessage(BaseModel):
     """The base class of the messages between the operator and a pod's entrypoint: orders, reports and their parts."""
 
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
@@ -65,21 +65,21 @@ class Message(BaseModel):
             return None
 
 
-class Action(StrEnum):
+class OrderAction(StrEnum):
     """The action that an order requests from the entrypoint."""
 
     START = "start"
     STOP = "stop"
 
 
-class Order(Message):
+class Order(LinkMessage):
     """The operator's latest order to one pod.
 
     A new pod has the order to start the attempt that it was created for. A *standby* pod has the order to stop instead:
     it replaces a lost pod while the others are still stopping, and waits for the next attempt.
     """
 
-    action: Action
+    action: OrderAction
     attempt: int
     time: float | None = None  # When it was given, on the operator's clock. None until the pod's processes have run.
     grace: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)  # To stop: the seconds from SIGTERM to SIGKILL.
@@ -93,7 +93,7 @@ class Order(Message):
         return kept | {name: value for name, value in (self.variables or {}).items() if name.startswith(PREFIX)}
 
 
-class Exit(Message):
+class Exit(LinkMessage):
     """A report that all of a pod's processes have ended, with the exit code that the entrypoint would have used."""
 
     code: int = Field(ge=0, le=255)
@@ -103,14 +103,14 @@ class Exit(Message):
     seconds_ago: float = Field(default=0.0, ge=0, le=LONGEST_SECONDS)
 
 
-class RecordState(Message):
+class RecordState(LinkMessage):
     """The state of a pod's uploads to the training's record."""
 
     behind_seconds: int = Field(default=0, ge=0, le=LONGEST_SECONDS)  # 0 while the uploads keep up.
     problem: str = Field(default="", max_length=DETAILS_LENGTH)
 
 
-class Report(Message):
+class Report(LinkMessage):
     """The state of a pod's processes: the attempt that they belong to, and their end unless they are running."""
 
     attempt: int
@@ -122,7 +122,7 @@ class Report(Message):
     revision: int = 0  # The operator of 0.6.0 sends orders over the link only to a pod that reports 1.
 
 
-class ProbeResult(Message):
+class ProbeResult(LinkMessage):
     """The result of a pod's attempt to connect to the machine at an address."""
 
     address: str = Field(max_length=64)

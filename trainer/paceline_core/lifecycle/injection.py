@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 from paceline_core.manifest import server_pod
-from paceline_core.reporting.status_fields import ALWAYS, Stored
+from paceline_core.reporting.status_fields import ALWAYS, InStatus
 
 Object = dict[str, Any]
 NAME = "paceline-runtime"  # Of the init container and of the volume that it fills.
@@ -56,19 +56,19 @@ class Injection:
 
     # Running pods carry a digest of the stored form, so keep the order of these fields.
     image: Annotated[str, "The runtime image that it comes from."]
-    pull_policy: Annotated[str, "That image's pull policy.", Stored(name="imagePullPolicy", always=True)] = (
+    pull_policy: Annotated[str, "That image's pull policy.", InStatus(name="imagePullPolicy", always=True)] = (
         "IfNotPresent"
     )
     pull_secrets: Annotated[
         tuple[Annotated[str, "A Secret's name."], ...],
         "That image's pull secrets.",
-        Stored(name="imagePullSecrets", always=True),
+        InStatus(name="imagePullSecrets", always=True),
     ] = ()
     python: Annotated[
         str, "The Python that runs the copy: the copy's own, or the image's python or python3.", ALWAYS
     ] = PYTHON
     is_optional: Annotated[
-        bool, "Whether pods that cannot start with the copy try their image's own Paceline.", Stored(name="optional")
+        bool, "Whether pods that cannot start with the copy try their image's own Paceline.", InStatus(name="optional")
     ] = False
 
 

@@ -22,7 +22,7 @@ LOG_LIMIT_MIB = 2048
 WITNESSES = ("ps-0", "coordinator-0", "worker-0", "worker-1")
 
 
-class Record(Strict):
+class RecordPolicy(Strict):
     """Settings for the record that `paceline logs`, `describe` and `report` read, also after the pods are gone."""
 
     to: str | None = Field(

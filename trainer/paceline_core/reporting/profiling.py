@@ -19,7 +19,7 @@ PART_BYTES = 8 << 20
 ABANDONED_SECONDS = 60.0  # A request that has not been polled for this long is ended.
 
 
-class State(StrEnum):
+class ProfileState(StrEnum):
     """The state of a request for a profile."""
 
     BUSY = "busy"  # It was refused, because another request is open.

@@ -30,7 +30,7 @@ SCALARS = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 
 @dataclass(frozen=True, eq=False)
-class Stored:
+class InStatus:
     """The options of a field in the status, for its annotation."""
 
     name: str = ""  # By default, the field's name in camel case.
@@ -46,8 +46,8 @@ class StoredAs(NamedTuple):
     write: Convert
 
 
-ALWAYS = Stored(always=True)
-Timestamp = Annotated[str, Stored(schema={"format": "date-time"})]
+ALWAYS = InStatus(always=True)
+Timestamp = Annotated[str, InStatus(schema={"format": "date-time"})]
 # Seconds since the epoch, which the status rounds up to whole seconds.
 Time = Annotated[float, StoredAs(Timestamp, lambda text: datetime.fromisoformat(text).timestamp(), timestamps.text)]
 # The same with milliseconds.
@@ -103,7 +103,7 @@ def _fields(record_type: type) -> list[_Field]:
     for each in fields(record_type):
         notes: Sequence[object] = getattr(each.type, "__metadata__", ())
         if any(isinstance(note, str) for note in notes):
-            stored = notes[-1] if isinstance(notes[-1], Stored) else Stored()
+            stored = notes[-1] if isinstance(notes[-1], InStatus) else InStatus()
             default = each.default if each.default_factory is MISSING else each.default_factory()
             key = stored.name or to_camel(each.name)
             found.append(_Field(each.name, key, _form(each.type), MISSING if stored.always else default, each.init))
@@ -138,7 +138,7 @@ def _form(annotation: Any) -> _Form:
     return _Form(schema_of(annotation), lambda value: read(annotation, value), write)
 
 
-def _annotated_form(base: Any, *notes: str | Stored | StoredAs | Meta) -> _Form:
+def _annotated_form(base: Any, *notes: str | InStatus | StoredAs | Meta) -> _Form:
     """Return the form of `Annotated[base, *notes]`. Each note applies to the type with the notes before it."""
     if not notes:
         return _form(base)
@@ -151,6 +151,6 @@ def _annotated_form(base: Any, *notes: str | Stored | StoredAs | Meta) -> _Form:
     form = _annotated_form(base, *earlier)
     if isinstance(note, Meta):  # These bounds apply where the type is decoded from JSON.
         return form
-    if isinstance(note, Stored):
+    if isinstance(note, InStatus):
         return form._replace(schema=form.schema | note.schema)
     return form._replace(schema={"type": form.schema["type"], "description": note} | form.schema)

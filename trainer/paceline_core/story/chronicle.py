@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from paceline_core.diagnosis.attempt_progress import AttemptProgress
-from paceline_core.diagnosis.ledger import Ledger, Restart, Stage, account
+from paceline_core.diagnosis.ledger import Ledger, RestartTimes, Stage, account
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.status import GoodputStatus
 from paceline_core.story import events
@@ -49,7 +49,7 @@ class Chronicle:
 
         The next attempt begins at once, because there is no backoff, and no pod to wait for.
         """
-        restart = Restart(self.attempt, round(noticed, 3))
+        restart = RestartTimes(self.attempt, round(noticed, 3))
         self.ledger = self.ledger.with_restart(
             restart.advanced(stopped, has_stopped=True, is_released=True, is_running=True)
         )

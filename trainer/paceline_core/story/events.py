@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from paceline_core.bounds import Count
-from paceline_core.diagnosis.ledger import MAX_STARTS, Ledger, Restart
+from paceline_core.diagnosis.ledger import MAX_STARTS, Ledger, RestartTimes
 from paceline_core.failures.recorded import RecordedFailure
 from paceline_core.reporting import status_fields, timestamps
 from paceline_core.status import GoodputStatus
@@ -98,7 +98,7 @@ def _merged_ledgers(ledgers: Sequence[Ledger]) -> Ledger | None:
     ordered = sorted(ledgers, key=lambda ledger: ledger.until)
     starts = {(start.attempt, start.id): start for ledger in ordered for start in ledger.starts}
     kept = tuple(sorted(starts.values(), key=lambda start: start.began))[-MAX_STARTS:]
-    restarts: dict[int, Restart] = {}
+    restarts: dict[int, RestartTimes] = {}
     for restart in (each for ledger in ordered for each in ledger.restarts):
         # A restart advances while `until` stands still, so the version with the most times is the latest.
         restarts[restart.attempt] = max(restart, restarts.get(restart.attempt, restart), key=_noted_times)
@@ -106,7 +106,7 @@ def _merged_ledgers(ledgers: Sequence[Ledger]) -> Ledger | None:
     return dataclasses.replace(ordered[-1], starts=kept, restarts=latest) if ordered else None
 
 
-def _noted_times(restart: Restart) -> int:
+def _noted_times(restart: RestartTimes) -> int:
     return sum(time is not None for time in (restart.stopped, restart.released, restart.running))
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from enum import StrEnum
 
-from paceline_core.diagnosis.ledger import Restart
+from paceline_core.diagnosis.ledger import RestartTimes
 
 
-class Part(StrEnum):
+class LostPart(StrEnum):
     """A part of an incident's lost time. The values are keys in `paceline describe -o json`."""
 
     NOTICING = "noticing"
@@ -18,26 +18,28 @@ class Part(StrEnum):
     UNKNOWN = "unknown"
 
 
-def split(restart: Restart, since: float, until: float, rework: float, ends_with_step: bool) -> Mapping[Part, float]:
+def split(
+    restart: RestartTimes, since: float, until: float, rework: float, ends_with_step: bool
+) -> Mapping[LostPart, float]:
     """Return the parts of a pause and of the repeated steps after it. They add up to `until - since + rework`.
 
     All times are on the ledger's clock. A pause that does not end with a step ends in the part that it has reached.
     """
     ends = {
-        Part.NOTICING: restart.noticed,
-        Part.STOPPING: restart.stopped,
-        Part.BACKOFF: restart.released,
-        Part.WAITING_FOR_POD: restart.running,
-        Part.SCRIPT_START: until,
+        LostPart.NOTICING: restart.noticed,
+        LostPart.STOPPING: restart.stopped,
+        LostPart.BACKOFF: restart.released,
+        LostPart.WAITING_FOR_POD: restart.running,
+        LostPart.SCRIPT_START: until,
     }
-    parts = dict.fromkeys(Part, 0.0)
+    parts = dict.fromkeys(LostPart, 0.0)
     for part, end in ends.items():
         if ends_with_step and (end is None or end > until):
             # The step shows that this part has ended, but not when. The operator was away at that time.
-            parts[Part.UNKNOWN] = until - since
+            parts[LostPart.UNKNOWN] = until - since
             break
         reached = until if end is None else min(max(since, end), until)
         parts[part] = reached - since
         since = reached
-    parts[Part.REPEATED_STEPS] = rework
+    parts[LostPart.REPEATED_STEPS] = rework
     return {part: round(seconds, 3) for part, seconds in parts.items() if round(seconds, 3)}

@@ -7,7 +7,7 @@ up to 0.5.0 have stored none. The timelines are given to the ledger as reports, 
 from collections.abc import Sequence
 from itertools import groupby
 
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.ledger import Ledger, Stage, account
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.status import GoodputStatus
@@ -37,9 +37,9 @@ def completed(events: Events, timelines: Sequence[Timeline], last: GoodputStatus
             step = max(0, first.first_step - 1)
             is_known = own[0].continues_numbering
             progress = AttemptProgress(
-                origin=(Origin.RESUMED if step else Origin.STARTED_OVER) if is_known else Origin.UNKNOWN,
+                origin=(StepOrigin.RESUMED if step else StepOrigin.STARTED_OVER) if is_known else StepOrigin.UNKNOWN,
                 first_step=step,
-                resumed_from=step if is_known and not (latest and latest.origin is Origin.UNKNOWN) else None,
+                resumed_from=step if is_known and not (latest and latest.origin is StepOrigin.UNKNOWN) else None,
                 step=final.last_step,
                 seconds=max(0.0, final.end - first.start),
             )

@@ -13,12 +13,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby, pairwise
 
-from paceline_core.diagnosis.attempt_progress import Origin, SlowLine
-from paceline_core.diagnosis.ledger import Ledger, Restart, Start
+from paceline_core.diagnosis.attempt_progress import SlowLine, StepOrigin
+from paceline_core.diagnosis.ledger import Ledger, RestartTimes, ScriptStart
 from paceline_core.status import GoodputStatus
 from paceline_core.story import lost_parts, replay
 from paceline_core.story.events import REPLACED, RESTARTED, Events, Incident
-from paceline_core.story.lost_parts import Part
+from paceline_core.story.lost_parts import LostPart
 from paceline_core.story.timeline import Span, Timeline
 
 TOLERANCE_SECONDS = 5.0  # For the difference between two machines' clocks.
@@ -35,9 +35,9 @@ class Cost:
     seconds: float | None = None
     since: float | None = None  # When the pause began.
     until: float | None = None  # When it ended.
-    start: Start | None = None  # The one that followed, for the incident that is charged with its repeated steps.
+    start: ScriptStart | None = None  # The one that followed, for the incident that is charged with its repeated steps.
     stacks: str = ""
-    parts: Mapping[Part, float] = field(default_factory=dict)  # They add up to `seconds`, unless there are none.
+    parts: Mapping[LostPart, float] = field(default_factory=dict)  # They add up to `seconds`, unless there are none.
     slow_lines: Sequence[SlowLine] = ()  # Of the script's start, if that is the largest part.
 
     @property
@@ -54,7 +54,7 @@ class AttemptSummary:
     started: float
     ended: float
     spans: Sequence[Span]
-    starts: Sequence[Start]
+    starts: Sequence[ScriptStart]
 
 
 @dataclass(frozen=True)
@@ -79,10 +79,10 @@ class Story:
 
     def has_own_steps(self, attempt: int) -> bool:
         """Return False if an attempt counts its steps from its own start, because the script's are unknown."""
-        return all(each.origin is not Origin.UNKNOWN for each in self.ledger.starts if each.attempt == attempt)
+        return all(each.origin is not StepOrigin.UNKNOWN for each in self.ledger.starts if each.attempt == attempt)
 
     @property
-    def other_restarts(self) -> list[Start]:
+    def other_restarts(self) -> list[ScriptStart]:
         """Return the starts that follow no known incident, but a suspension, a scaling or the command's own restart."""
         charged = [cost.start for cost in self.costs]
         return [each for each in self.ledger.starts if each.is_restart and each not in charged]
@@ -182,7 +182,7 @@ def _costs(
     if after is not None and after.attempt > incidents[-1].attempt:
         start = next((each for each in ledger.starts if each.attempt == after.attempt), None)
         end = start.began if start else None
-        if start is not None and (start.origin is Origin.NEW or not (start.is_restart or before)):
+        if start is not None and (start.origin is StepOrigin.NEW or not (start.is_restart or before)):
             start = None  # No step came before it.
         elif start is not None:
             begin = start.began - start.pause_seconds - start.suspended_seconds
@@ -202,7 +202,7 @@ def _costs(
     return [_with_parts(cost, ledger) for cost in costs] if can_split else costs
 
 
-def _restart(incident: Incident, ledger: Ledger) -> Restart | None:
+def _restart(incident: Incident, ledger: Ledger) -> RestartTimes | None:
     return ledger.restart_after(incident.attempt) if incident.action == RESTARTED else None
 
 
@@ -223,7 +223,7 @@ def _with_parts(cost: Cost, ledger: Ledger) -> Cost:
     stepped = following if following and following.began == cost.until else None
     rework = cost.start.rework_seconds if cost.start else 0.0
     parts = lost_parts.split(restart, cost.since, cost.until, rework, ends_with_step=stepped is not None)
-    is_start_largest = max(parts, key=parts.__getitem__, default=None) is Part.SCRIPT_START
+    is_start_largest = max(parts, key=parts.__getitem__, default=None) is LostPart.SCRIPT_START
     return replace(cost, parts=parts, slow_lines=stepped.slow_lines if stepped and is_start_largest else ())
 
 

@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from paceline_core.bounds import Count, Number
-from paceline_core.diagnosis.attempt_progress import Origin
+from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.diagnosis.ledger import Ledger, Stage
 from paceline_core.story.events import FAILURES_IN_STATUS, Events, Time
 
 WITHOUT_PODS = (Stage.PENDING, Stage.SUSPENDED, Stage.STOPPED)
 
 
-class Summary(Struct, frozen=True, omit_defaults=True):
+class RunSummary(Struct, frozen=True, omit_defaults=True):
     """One run at one moment. `result` is empty until it is known."""
 
     started: Time
@@ -28,17 +28,19 @@ class Summary(Struct, frozen=True, omit_defaults=True):
     gpu_seconds: Number | None = None
 
 
-def of_events(events: Events, now: float, loss: float | None, gpus: int | None, *, is_whole: bool = False) -> Summary:
+def of_events(
+    events: Events, now: float, loss: float | None, gpus: int | None, *, is_whole: bool = False
+) -> RunSummary:
     """Summarize a run that holds `gpus` while its pods run. `is_whole` means that the events lack no incident."""
     until = events.ended or now
     ledger = events.ledger
     latest = ledger.latest if ledger else None
-    return Summary(
+    return RunSummary(
         started=min([until, *(attempt.started for attempt in events.attempts), *filter(None, [events.started])]),
         until=until,
         result=events.result,
         step=ledger.step if ledger and (latest or ledger.step) else None,
-        is_own_step=latest is None or latest.origin is not Origin.UNKNOWN,
+        is_own_step=latest is None or latest.origin is not StepOrigin.UNKNOWN,
         loss=loss,
         incidents=len(events.incidents),
         may_have_more_incidents=not is_whole and len(events.incidents) >= FAILURES_IN_STATUS,

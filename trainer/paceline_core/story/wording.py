@@ -1,7 +1,7 @@
 """Put the start of a script, and its unsaved work, into the same words for every view."""
 
-from paceline_core.diagnosis.attempt_progress import Origin, Unsaved
-from paceline_core.diagnosis.ledger import Start
+from paceline_core.diagnosis.attempt_progress import StepOrigin, Unsaved
+from paceline_core.diagnosis.ledger import ScriptStart
 from paceline_core.reporting.durations import duration
 
 UNKNOWN_STEP = "began at an unknown step, so its steps count from its own start"
@@ -10,14 +10,14 @@ UNKNOWN_STEP = "began at an unknown step, so its steps count from its own start"
 def began(origin: str, first_step: int) -> str:
     """Return the predicate of a sentence about where an attempt began, or "" for a new training."""
     phrases: dict[str, str] = {
-        Origin.NEW: "",
-        Origin.RESUMED: f"resumed at step {first_step:,}",
-        Origin.STARTED_OVER: f"started over at step {first_step:,}",
+        StepOrigin.NEW: "",
+        StepOrigin.RESUMED: f"resumed at step {first_step:,}",
+        StepOrigin.STARTED_OVER: f"started over at step {first_step:,}",
     }
     return phrases.get(origin, UNKNOWN_STEP)
 
 
-def repeated(start: Start) -> str:
+def repeated(start: ScriptStart) -> str:
     """Return the number of steps that a start repeats, as a noun phrase, or "" if that is unknown."""
     count = start.repeated_steps
     if count is None or (start.may_repeat_more and not count):
@@ -25,13 +25,13 @@ def repeated(start: Start) -> str:
     return f"{'at least ' * start.may_repeat_more}{count:,} repeated step{'' if count == 1 else 's'}"
 
 
-def kept(start: Start) -> str:
+def kept(start: ScriptStart) -> str:
     """Return a predicate that says that the start before has saved its very last step, or "" unless that is certain."""
-    has_lost_nothing = start.origin is Origin.RESUMED and start.repeated_steps == 0 and not start.may_repeat_more
+    has_lost_nothing = start.origin is StepOrigin.RESUMED and start.repeated_steps == 0 and not start.may_repeat_more
     return f"saved at step {start.first_step:,}, and lost no step" if has_lost_nothing else ""
 
 
-def restart(start: Start) -> str:
+def restart(start: ScriptStart) -> str:
     """Return a clause about where an attempt began, and how many steps it repeats."""
     return ", with ".join(
         filter(None, (f"attempt {start.attempt} {began(start.origin, start.first_step)}", repeated(start)))

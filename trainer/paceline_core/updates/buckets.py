@@ -13,7 +13,7 @@ OFFSET_BYTES = 64  # Each slice starts on a cache line.
 
 
 @dataclass(frozen=True)
-class Parameter:
+class ParameterSize:
     """The name and size of a parameter. `itemsize` is in bytes."""
 
     name: str
@@ -53,7 +53,7 @@ class ShardPlan:
         return sum(b.nbytes for b in self.buckets)
 
 
-def plan(parameters: Sequence[Parameter], shards: int, bucket_bytes: int) -> tuple[ShardPlan, ...]:
+def plan(parameters: Sequence[ParameterSize], shards: int, bucket_bytes: int) -> tuple[ShardPlan, ...]:
     """Cut `parameters` into slices and assign each to the shard with the fewest bytes so far.
 
     The order is reversed, because backward produces the last parameters' gradients first. A bucket holds at most
@@ -71,7 +71,7 @@ def plan(parameters: Sequence[Parameter], shards: int, bucket_bytes: int) -> tup
     return tuple(ShardPlan(i, tuple(_pack(p, bucket_bytes))) for i, p in enumerate(pieces))
 
 
-def _cuts(parameter: Parameter, bucket_bytes: int) -> Iterator[tuple[int, int]]:
+def _cuts(parameter: ParameterSize, bucket_bytes: int) -> Iterator[tuple[int, int]]:
     length = max(ALIGNMENT, bucket_bytes // parameter.itemsize // ALIGNMENT * ALIGNMENT)
     for start in range(0, parameter.numel, length):
         yield start, min(parameter.numel, start + length)

@@ -30,7 +30,7 @@ from paceline_core.updates.events import (
 from paceline_core.updates.state_machine import Actions, StateMachine
 
 
-class Entry(NamedTuple):
+class ArrivalEntry(NamedTuple):
     """One line of the arrival log. Each push of an update has its own line, with the same version."""
 
     kind: str  # join, apply, postpone, reject or leave
@@ -43,25 +43,27 @@ class Entry(NamedTuple):
     local: int = 0  # Local steps in the push.
 
 
-def entries(actions: Sequence[Action], event: Event) -> tuple[Entry, ...]:
+def entries(actions: Sequence[Action], event: Event) -> tuple[ArrivalEntry, ...]:
     """Return the log entries for one event. A repeated reply is not logged."""
-    out: list[Entry] = []
+    out: list[ArrivalEntry] = []
     local, called = (event.local, _called(event)) if isinstance(event, Pushed) else (0, "")
     for action in actions:
         match action:
             case Admit(worker=worker, incarnation=incarnation, version=version):
-                out.append(Entry("join", version, worker, incarnation, 0, 0, ""))
+                out.append(ArrivalEntry("join", version, worker, incarnation, 0, 0, ""))
             case Apply(version=version, pushes=pushes):
                 before = version - 1
                 out += [
-                    Entry("apply", version, p.worker, p.incarnation, p.step, before - p.version, _called(p), p.local)
+                    ArrivalEntry(
+                        "apply", version, p.worker, p.incarnation, p.step, before - p.version, _called(p), p.local
+                    )
                     for p in pushes
                 ]
             case Postpone() | Reject():
                 kind, reason = ("reject", action.reason) if isinstance(action, Reject) else ("postpone", called)
                 push = action.worker, action.incarnation, action.step
-                out.append(Entry(kind, action.version, *push, action.delay, reason, local))
-    left = [Entry("leave", 0, event.worker, event.incarnation, 0, 0, "")] if isinstance(event, Left) else []
+                out.append(ArrivalEntry(kind, action.version, *push, action.delay, reason, local))
+    left = [ArrivalEntry("leave", 0, event.worker, event.incarnation, 0, 0, "")] if isinstance(event, Left) else []
     return (*left, *out)  # A departure precedes the decisions that it causes.
 
 
@@ -72,7 +74,7 @@ def _called(push: Pushed) -> str:
 CALLED = "called"  # The reason logged for a push with fewer local steps than configured.
 Key = tuple[int, int, int]  # (worker, incarnation, step); the step is LEAVES for a departure.
 LEAVES = -1
-NOTHING = Entry("", 0, 0, 0, 0, 0, "")
+NOTHING = ArrivalEntry("", 0, 0, 0, 0, 0, "")
 UNDECIDED = (GONE, "duplicate")  # Rejections that do not decide a step.
 
 
@@ -83,7 +85,7 @@ class Replay:
     recorded run.
     """
 
-    def __init__(self, log: Sequence[Entry], knobs: Knobs, world_size: int) -> None:
+    def __init__(self, log: Sequence[ArrivalEntry], knobs: Knobs, world_size: int) -> None:
         log = _replayable(log, knobs, world_size)
         self._live = StateMachine(knobs, world_size)
         updates = groupby(log, lambda e: e[:2] if e.kind == "apply" else e)
@@ -132,7 +134,7 @@ class Replay:
         member = self._live.roster.members.get(event.worker)
         return member is None or (isinstance(event, Pushed) and event.step <= member.step)
 
-    def _recorded(self, worker: int, step: int) -> Entry:
+    def _recorded(self, worker: int, step: int) -> ArrivalEntry:
         return self._by_step.get((worker, step), NOTHING)
 
     def _drain(self) -> Actions:
@@ -155,7 +157,7 @@ class Replay:
                 done += self._checked(live.end_round(), elapsed)
         return tuple(done)
 
-    def _ends_update(self, entry: Entry) -> bool:
+    def _ends_update(self, entry: ArrivalEntry) -> bool:
         """Return True if the update must be made now, because the recorded run stopped waiting for the others."""
         following = self._script[self._fed : self._fed + 1]
         is_last = not following or following[0][:2] != entry[:2]
@@ -185,7 +187,7 @@ class Replay:
             raise ReplayError(f"worker-{event.worker} left, but ran step {sent + 1} in the recorded run")
 
 
-def _replayable(log: Sequence[Entry], knobs: Knobs, world_size: int) -> list[Entry]:
+def _replayable(log: Sequence[ArrivalEntry], knobs: Knobs, world_size: int) -> list[ArrivalEntry]:
     """Return a log's decisions and departures. Raises ReplayError if they cannot be replayed."""
     if any(e.incarnation > 0 for e in log):
         raise ReplayError("cannot replay the recorded run: workers were replaced in it")
@@ -208,5 +210,5 @@ def _key(event: Pushed | Left) -> Key:
     return event.worker, event.incarnation, event.step if isinstance(event, Pushed) else LEAVES
 
 
-def _key_of(entry: Entry) -> Key:
+def _key_of(entry: ArrivalEntry) -> Key:
     return entry.worker, entry.incarnation, LEAVES if entry.kind == "leave" else entry.step

@@ -7,7 +7,7 @@ from paceline_core.updates.events import Pushed, Reply
 from paceline_core.updates.ranking import Ranking
 
 
-class Member(NamedTuple):
+class RosterMember(NamedTuple):
     """A worker that takes part in updates."""
 
     incarnation: int
@@ -31,7 +31,7 @@ class Roster:
     """
 
     def __init__(self, prefers_furthest: bool) -> None:
-        self.members: dict[int, Member] = {}
+        self.members: dict[int, RosterMember] = {}
         self.pending: dict[int, Pushed] = {}  # Complete but not yet applied.
         self.calls: dict[int, int] = {}  # Call number of each member that waits in a collective.
         self.whole_pushes = 0  # Pending pushes that are not partial.
@@ -71,7 +71,7 @@ class Roster:
         """Return True if a member is waiting for slower ones."""
         return bool(self._held)
 
-    def put(self, worker: int, member: Member) -> None:
+    def put(self, worker: int, member: RosterMember) -> None:
         """Add a member or change its record."""
         self.members[worker] = member
         self._by_authority.set(worker, -member.last_step if self._prefers_furthest else 0)
@@ -93,7 +93,7 @@ class Roster:
     def count_decided(self, push: Pushed) -> None:
         """Advance a member's clock and step past its push."""
         member = self.members[push.worker]
-        self.put(push.worker, Member(member.incarnation, member.clock + 1, push.step))
+        self.put(push.worker, RosterMember(member.incarnation, member.clock + 1, push.step))
 
     def add_pending(self, push: Pushed) -> None:
         """Keep the push of a member that has none pending."""

@@ -32,7 +32,7 @@ from paceline_core.updates.events import (
     RequestChanges,
     Wanted,
 )
-from paceline_core.updates.roster import Member, Roster
+from paceline_core.updates.roster import Roster, RosterMember
 
 Actions = tuple[Action, ...]
 
@@ -47,7 +47,7 @@ class StateMachine:
         self.roster = Roster(prefers_furthest=knobs.minimum is not None)
         self._expected = knobs.members(world_size)
         self._missing = set(self._expected)  # Expected workers that are not members now.
-        self._gone: dict[int, Member] = {}  # Members that left or were lost.
+        self._gone: dict[int, RosterMember] = {}  # Members that left or were lost.
         self._called = False  # Changes have been requested from the members that have not pushed.
 
     def advance(self, event: Event) -> Actions:
@@ -107,7 +107,7 @@ class StateMachine:
                 return (Refresh(event.worker, event.incarnation, event.step, self.version, roster.lowest),)
             return (Repeat(event.worker, event.incarnation, 0),) if self.formed else ()
         step = self.last_step(event.worker) if self.knobs.replaces_alone else 0
-        member = Member(event.incarnation, roster.replacement_clock, before=step)
+        member = RosterMember(event.incarnation, roster.replacement_clock, before=step)
         roster.remove(event.worker)
         self._add(event.worker, member)
         lowest = roster.lowest
@@ -119,11 +119,11 @@ class StateMachine:
         members = sorted(roster.members.items())
         return tuple(Admit(worker, joined.incarnation, self.version, lowest) for worker, joined in members)
 
-    def _add(self, worker: int, member: Member) -> None:
+    def _add(self, worker: int, member: RosterMember) -> None:
         self.roster.put(worker, member)
         self._missing.discard(worker)
 
-    def _current(self, event: Left | Gathers | Pushed) -> Member | None:
+    def _current(self, event: Left | Gathers | Pushed) -> RosterMember | None:
         """Return the member that an event comes from, or None if that process is not a member."""
         member = self.roster.members.get(event.worker)
         return member if member is not None and member.incarnation == event.incarnation else None

@@ -8,7 +8,7 @@ from paceline_operator.scheduling.placement import Placement
 
 
 @dataclass(frozen=True)
-class Group:
+class GangGroup:
     """The pods of one attempt, which start together or not at all."""
 
     name: str
@@ -31,8 +31,8 @@ class Scheduler(Protocol):
     def setup(self) -> str:
         """Return the setup instructions to show if the cluster serves none of the `api_versions`."""
 
-    def spec(self, group: Group) -> dict[str, Any]:
+    def spec(self, group: GangGroup) -> dict[str, Any]:
         """Return the PodGroup's spec. Fields that are None are left out."""
 
-    def placement(self, group: Group) -> Placement:
+    def placement(self, group: GangGroup) -> Placement:
         """Return the labels and scheduling fields that make a pod a member of the group."""

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from paceline_operator.scheduling.gangs.interface import Group
+from paceline_operator.scheduling.gangs.interface import GangGroup
 from paceline_operator.scheduling.placement import Placement
 
 DEFAULT_QUEUE = "default-queue"  # Created when KAI is installed.
@@ -16,7 +16,7 @@ class Kai:
     api_versions = ("scheduling.run.ai/v2alpha2",)
     setup = "install the KAI Scheduler"
 
-    def spec(self, group: Group) -> dict[str, Any]:
+    def spec(self, group: GangGroup) -> dict[str, Any]:
         """Return the PodGroup's spec."""
         return {
             "minMember": group.size,
@@ -26,7 +26,7 @@ class Kai:
             "priorityClassName": group.priority_class,
         }
 
-    def placement(self, group: Group) -> Placement:
+    def placement(self, group: GangGroup) -> Placement:
         """Return the `Placement` that makes a pod a member of the group."""
         return Placement(
             # KAI would otherwise move the pod to a group of its own making, with a minimum of one pod.
@@ -36,5 +36,5 @@ class Kai:
         )
 
 
-def _queue(group: Group) -> str:
+def _queue(group: GangGroup) -> str:
     return group.queue or group.labels.get(QUEUE_LABEL) or DEFAULT_QUEUE

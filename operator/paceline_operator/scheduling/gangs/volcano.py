@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from paceline_operator.scheduling.gangs.interface import Group
+from paceline_operator.scheduling.gangs.interface import GangGroup
 from paceline_operator.scheduling.placement import Placement
 
 
@@ -12,7 +12,7 @@ class Volcano:
     api_versions = ("scheduling.volcano.sh/v1beta1",)
     setup = "install Volcano"
 
-    def spec(self, group: Group) -> dict[str, Any]:
+    def spec(self, group: GangGroup) -> dict[str, Any]:
         """Return the PodGroup's spec."""
         return {
             "minMember": group.size,
@@ -21,7 +21,7 @@ class Volcano:
             "priorityClassName": group.priority_class,
         }
 
-    def placement(self, group: Group) -> Placement:
+    def placement(self, group: GangGroup) -> Placement:
         """Return the `Placement` that makes a pod a member of the group."""
         return Placement(
             annotations={"scheduling.k8s.io/group-name": group.name}, defaults={"schedulerName": "volcano"}

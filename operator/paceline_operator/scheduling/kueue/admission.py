@@ -24,7 +24,7 @@ LEAVES_NODE = "LeavingBrokenNode"
 MISSING_QUEUE = re.compile(r"(Local|Cluster)Queue \S+ doesn't exist")  # In Kueue's explanation.
 
 
-class Step(Enum):
+class WorkloadAction(Enum):
     """An action on a training's Workload: create it or delete it."""
 
     CREATE = auto()
@@ -32,7 +32,7 @@ class Step(Enum):
 
 
 @dataclass(frozen=True)
-class Request:
+class QueueRequest:
     """A training's current request to Kueue: its queue, and a digest of the inputs of its Workload."""
 
     queue: str | None  # None if its label was removed.
@@ -45,7 +45,7 @@ def is_waiting(observed: Observed) -> bool:
     return state.result is None and (state.start is None or state.suspended)
 
 
-def hold(observed: Observed, request: Request, workload: Workload | None) -> Trouble | None:
+def hold(observed: Observed, request: QueueRequest, workload: Workload | None) -> Trouble | None:
     """Return the reason why Kueue does not allow the training to run, or None if it may run."""
     waiting = is_waiting(observed)
     if workload is None and waiting and request.queue is None:
@@ -78,17 +78,17 @@ def hold(observed: Observed, request: Request, workload: Workload | None) -> Tro
     return _queued(workload.queue, why)
 
 
-def next_step(observed: Observed, request: Request, workload: Workload | None) -> Step | Workload | None:
-    """Return the next action on the Workload: a `Step`, a Workload whose status must be written, or None."""
+def next_step(observed: Observed, request: QueueRequest, workload: Workload | None) -> WorkloadAction | Workload | None:
+    """Return the next action on the Workload: a `WorkloadAction`, a Workload whose status must be written, or None."""
     state = observed.state
     has_stopped = is_waiting(observed) and not observed.pods
     is_wanted = request.queue is not None and not observed.spec.run_policy.suspend
     if workload is None:
-        return Step.CREATE if has_stopped and is_wanted else None
+        return WorkloadAction.CREATE if has_stopped and is_wanted else None
     if workload.is_deleted:
         return None
     if has_stopped and (not is_wanted or _is_outdated(observed, request, workload) or workload.holds(FINISHED)):
-        return Step.DELETE
+        return WorkloadAction.DELETE
     if workload.holds(FINISHED):
         return None
     if state.result is not None:
@@ -115,7 +115,7 @@ def _pinned_broken_nodes(observed: Observed, workload: Workload) -> list[str]:
     return [node for node in broken_nodes(observed) if node not in workload.excluded] if workload.pins_workers else []
 
 
-def _is_outdated(observed: Observed, request: Request, workload: Workload) -> bool:
+def _is_outdated(observed: Observed, request: QueueRequest, workload: Workload) -> bool:
     excludes_too_much = not (workload.holds(QUOTA_RESERVED) or workload.excluded.issubset(broken_nodes(observed)))
     return workload.digest != request.digest or excludes_too_much or bool(_pinned_broken_nodes(observed, workload))
 

@@ -21,7 +21,7 @@ from paceline_operator.kubernetes_api.api_errors import NOT_FOUND, CallFailed, O
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.objects.pods import Subject
 from paceline_operator.scheduling.kueue import admission, request
-from paceline_operator.scheduling.kueue.admission import UNAVAILABLE, Request, Step
+from paceline_operator.scheduling.kueue.admission import UNAVAILABLE, QueueRequest, WorkloadAction
 from paceline_operator.scheduling.kueue.request import API_VERSION, QUEUE_LABEL, TIME_LIMIT_LABEL
 from paceline_operator.scheduling.kueue.workload import Workload
 from paceline_operator.scheduling.placement import Placement
@@ -39,7 +39,7 @@ NOT_INSTALLED = (
 class Queueing:
     """One training's state in Kueue. The defaults describe a training without a queue."""
 
-    request: Request | None = None  # None also if the Workload could not be read.
+    request: QueueRequest | None = None  # None also if the Workload could not be read.
     workload: Workload | None = None
     hold: Trouble | None = None
     error: str | None = None  # Why the Workload could not be read.
@@ -82,7 +82,7 @@ class Workloads:
             return Queueing(hold=Trouble(UNAVAILABLE, message) if waiting else None, error=message, status=status)
         if workload is None and queue is None and waiting:
             return Queueing()
-        wanted = Request(queue, request.digest(subject, training_labels))
+        wanted = QueueRequest(queue, request.digest(subject, training_labels))
         return Queueing(wanted, workload, admission.hold(observed, wanted, workload), status=status)
 
     async def apply(self, training: Object, subject: Subject, observed: Observed, queueing: Queueing) -> None:
@@ -94,9 +94,9 @@ class Workloads:
             return
         self.changed(Key.of(training))
         try:
-            if step is Step.CREATE:
+            if step is WorkloadAction.CREATE:
                 await self._create(subject, training["metadata"], admission.broken_nodes(observed))
-            elif step is Step.DELETE:
+            elif step is WorkloadAction.DELETE:
                 await self._cluster.delete_extension(API_VERSION, PLURAL, subject.namespace, request.name(subject))
             else:
                 await self._cluster.write_extension_status(PLURAL, step.item)

@@ -8,7 +8,7 @@ import pytest
 from paceline.base.transport.frames import from_json, to_json
 from paceline.base.transport.messages import PROBLEM_LENGTH, parse
 from paceline.training.backends.parameter_server.messages import PushEnd
-from paceline.training.control.messages import Report
+from paceline.training.control.messages import StepsReport
 from paceline_core.errors import ProtocolError
 from tests.support.trainer.messages import STEP, reported_step, store_request
 
@@ -18,7 +18,7 @@ def received(message):
 
 
 def test_non_finite_loss_and_values_arrive():
-    report = received(Report([reported_step(loss=math.nan)], {"best": -math.inf, "count": 3}))
+    report = received(StepsReport([reported_step(loss=math.nan)], {"best": -math.inf, "count": 3}))
     assert math.isnan(report.steps[0].loss)
     assert report.values == {"best": -math.inf, "count": 3.0}
 
@@ -34,7 +34,7 @@ def test_numpy_float_among_optimizer_settings_arrives():
 )
 def test_step_with_invalid_field_is_refused(field):
     with pytest.raises(ProtocolError, match=rf"malformed Report.*rows\[0\].{next(iter(field))}"):
-        parse({"rows": [STEP | field], "reported": {}}, Report)
+        parse({"rows": [STEP | field], "reported": {}}, StepsReport)
 
 
 def test_error_quotes_little_of_the_payload():

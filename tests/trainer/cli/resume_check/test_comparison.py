@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from paceline.cli.resume_check.command import checkpoint_step
-from paceline.cli.resume_check.comparison import Baseline, DifferingPart, different_end, first_different_step
-from paceline.cli.resume_check.trials import Trial, Trials
+from paceline.cli.resume_check.comparison import DifferingPart, StableResults, different_end, first_different_step
+from paceline.cli.resume_check.trials import TrialRun, Trials
 from paceline.training.recovery.check_files import CheckPlan, KeptValue, StepRecord
 from paceline_core.lifecycle.timeouts import Timeouts
 from tests.support.runs import manifest
@@ -65,7 +65,7 @@ def test_results_are_compared_if_undisturbed_runs_agree(kind, again, resumed, ca
     def kept(values):
         return [KeptValue(kind=kind, name=name, value=value) for name, value in values.items()]
 
-    baseline = Baseline(kept({"a": "1"}), kept(again))
+    baseline = StableResults(kept({"a": "1"}), kept(again))
     difference = baseline.difference(kept(resumed))
     assert (difference and difference.cause) is cause
     assert bool(baseline.not_compared()) == (again != {"a": "1"})
@@ -93,7 +93,7 @@ def test_step_counts_and_final_weights_are_compared(steps, has_same_weights, cau
 
 @pytest.mark.parametrize(("second_epoch", "expected"), [(20, 51), (80, 80), (98, 51), (200, 51)])
 def test_kill_step_follows_the_first_epoch_if_in_range(second_epoch, expected):
-    assert checkpoint_step(Trial(records(100, second_epoch, epoch=1), {}, was_killed=False)) == expected
+    assert checkpoint_step(TrialRun(records(100, second_epoch, epoch=1), {}, was_killed=False)) == expected
 
 
 def test_last_record_of_a_repeated_step_wins(tmp_path):

@@ -19,7 +19,7 @@ from paceline_core.diagnosis.evidence import (
     EarlyAndLate,
     Evidence,
     Parameter,
-    Period,
+    PeriodMeans,
     RankEvidence,
     Resources,
     Sizes,
@@ -69,8 +69,8 @@ def test_summary_has_the_first_loss_and_those_that_were_not_finite():
 
 
 def test_every_phase_that_has_grown_is_named():
-    early = Period(3, 130, {"backward": 0.005, "wait": 0.02, "update": 0.002})
-    late = Period(890, 1000, {"backward": 0.047, "wait": 0.1, "update": 0.002})
+    early = PeriodMeans(3, 130, {"backward": 0.005, "wait": 0.02, "update": 0.002})
+    late = PeriodMeans(890, 1000, {"backward": 0.047, "wait": 0.1, "update": 0.002})
     periods = EarlyAndLate(early, late, Resources(9, 10**9, files=20), Resources(990, 10**9, files=900))
     assert lines(RankEvidence(0, periods=periods)) == [
         "between steps 3 to 130 and steps 890 to 1,000 of worker-0, a step went from 27.0 ms to 149.0 ms; waiting for "

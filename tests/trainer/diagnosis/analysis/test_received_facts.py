@@ -7,7 +7,7 @@ import pytest
 from paceline.base.transport.messages import parse
 from paceline.diagnosis.analysis.received_facts import received_facts
 from paceline.diagnosis.records.encoding import json_line
-from paceline.training.control.messages import Report
+from paceline.training.control.messages import StepsReport
 from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, WorkerFacts
 from paceline_core.errors import ProtocolError
 
@@ -16,7 +16,7 @@ IN_0_3 = {"node": "node-1", "cpu": [8, 2, 4, 0.5, 0.25], "script": [False, True,
 
 
 def received(worker=None, **fields):
-    report = parse({"rows": [], "reported": {}, **fields}, Report)
+    report = parse({"rows": [], "reported": {}, **fields}, StepsReport)
     return received_facts(report.facts, worker)
 
 

@@ -17,7 +17,7 @@ from paceline.diagnosis.probe.sample_totals import SampleTotals
 from paceline.diagnosis.probe.stack_sampler import Sample
 from paceline_core.diagnosis import account
 from paceline_core.diagnosis.measurements import Work
-from paceline_core.diagnosis.samples import Activity, Part, select
+from paceline_core.diagnosis.samples import Activity, StepPart, select
 from tests.support import simulated_device
 
 # The seconds are on the virtual clock, and so large that real time does not matter.
@@ -85,7 +85,7 @@ def test_host_time_costs_only_while_the_device_idles(idle):
     totals = SampleTotals(100)
     totals.add(Step([("forward", 0)], 10, device=object()), Work(20), samples, (), {})
     taken = totals.take()
-    assert sum(select(taken.divided_lines(), [Part.STEP]).values()) == idle
+    assert sum(select(taken.divided_lines(), [StepPart.STEP]).values()) == idle
     assert account.of([taken], []).device_idle == pytest.approx(idle / 20)
 
 

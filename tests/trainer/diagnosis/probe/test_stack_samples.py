@@ -25,9 +25,9 @@ from paceline.diagnosis.probe.timed_loaders import TimedLoaders
 from paceline.diagnosis.records.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.training.control.collectives.store_client import StoreClient
 from paceline.training.worker import step_profiler
-from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.findings import SourceLocation
 from paceline_core.diagnosis.measurements import Phase, Work
-from paceline_core.diagnosis.samples import Activity, Line, Part, Samples, Stack
+from paceline_core.diagnosis.samples import Activity, CodeLine, Samples, Stack, StepPart
 from paceline_core.lifecycle.launch import Role
 from tests.support import inprocess
 from tests.support.runs import eventually
@@ -318,7 +318,10 @@ def test_loaders_process_answers_with_its_stack(tmp_path, method):
 def test_reported_names_become_short_printable_text():
     name = "\x1b[2J\udc80" * 1000
     sent = Samples(
-        1, 1.0, {Line(Part.STEP, Activity.SCRIPT, Location(name, 7, name), name): 1.0}, {Stack((name,)): 1.0}
+        1,
+        1.0,
+        {CodeLine(StepPart.STEP, Activity.SCRIPT, SourceLocation(name, 7, name), name): 1.0},
+        {Stack((name,)): 1.0},
     )
     received = msgspec.json.decode(msgspec.json.encode(ReportedSamples.of(sent)), type=ReportedSamples).samples()
     [line], [stack] = received.lines, received.stacks

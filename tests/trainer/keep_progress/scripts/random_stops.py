@@ -21,7 +21,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, 
 
 from paceline.keep_progress._torch import transformers_trainer
 from paceline.keep_progress.keeper import Keeper
-from paceline.keep_progress.stop_folder import Settings
+from paceline.keep_progress.stop_folder import StopSettings
 from paceline.launch.local.ports import unused_port
 from paceline.launch.processes.held_stop import HeldStop
 
@@ -93,7 +93,7 @@ def start(run, chance=None):
     Path("notes").write_text("")
     port = unused_port()
     attempt = os.urandom(4).hex()
-    pods = [Settings(tempfile.mkdtemp(dir="."), run, attempt, 100.0) for _ in range(RANKS)]
+    pods = [StopSettings(tempfile.mkdtemp(dir="."), run, attempt, 100.0) for _ in range(RANKS)]
     fork = multiprocessing.get_context("fork")
     ranks = [fork.Process(target=train, args=(rank, port, pod), daemon=True) for rank, pod in enumerate(pods)]
     for each in ranks:

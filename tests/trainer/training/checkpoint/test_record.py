@@ -16,7 +16,7 @@ from paceline.diagnosis.probe import failure
 from paceline.diagnosis.telemetry import metrics
 from paceline.training.checkpoint import manifest
 from paceline.training.checkpoint.manifest import Manifest, StoredFile
-from paceline.training.checkpoint.part_report import Progress
+from paceline.training.checkpoint.part_report import PartProgress
 from paceline.training.checkpoint.record import CheckpointRecord
 from paceline.training.checkpoint.resume_point import ResumePoint
 from paceline.training.control import status
@@ -98,7 +98,7 @@ def test_record_tracks_failed_and_successful_saves() -> None:
 def test_record_tracks_resume_and_damaged_checkpoints() -> None:
     record, instruments = recording()
     record.resumed(MANIFEST, 1, 1)
-    record.progressed(0, MANIFEST.step, Progress(1, 0, 2.0, is_restore=True, is_over=True))
+    record.progressed(0, MANIFEST.step, PartProgress(1, 0, 2.0, is_restore=True, is_over=True))
     assert record.status(0).to_json() == {
         "step": 150,
         "time": 1_800_000_000.0,
@@ -114,13 +114,13 @@ def test_long_transfer_shows_the_bytes_of_all_processes_and_the_time_left(caplog
     caplog.set_level("INFO", "paceline")
     record, _ = recording()
     record.resumed(MANIFEST, 2, 0)
-    record.progressed(0, 150, Progress(10, 0, 1.0, is_restore=True, is_over=True))
-    record.progressed(1, 150, Progress(4, 0, 5.0, is_restore=True))
+    record.progressed(0, 150, PartProgress(10, 0, 1.0, is_restore=True, is_over=True))
+    record.progressed(1, 150, PartProgress(4, 0, 5.0, is_restore=True))
     assert caplog.messages == ["restoring step 150: 14 bytes of 42 bytes, about 10 s left"]
     assert record.status(150).to_json()["transfer"]["message"] == caplog.messages[0]
-    record.progressed(1, 150, Progress(32, 0, 9.0, is_restore=True, is_over=True))
+    record.progressed(1, 150, PartProgress(32, 0, 9.0, is_restore=True, is_over=True))
     for ordinal in (0, 1):
-        record.progressed(ordinal, 160, Progress(10, 90, 300.0))
+        record.progressed(ordinal, 160, PartProgress(10, 90, 300.0))
     record.part_saved(0)
     assert (
         record.status(160).to_json()["transfer"]["message"]

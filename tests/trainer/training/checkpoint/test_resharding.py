@@ -22,7 +22,7 @@ from paceline.training.data.remainder import WHOLE, Uneven
 from paceline.training.data.sampling import batched, share
 from paceline.training.model import state_values
 from paceline.training.recovery.host import ResumeHost
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 from paceline_core.errors import UsageError
 from tests.support.runs import Outcome, command, environment, manifest, write
@@ -300,7 +300,7 @@ def test_merge_keeps_positions_of_discarded_datasets() -> None:
         )
 
     sets = Worker(0, 1, {}).sets
-    resume = Resume(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
+    resume = ResumeState(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
     resume.start(merge([state(5, 2), state(6, 1)].__getitem__, 2))
     goals = sets._goals
     assert {number: (place.epoch, place.given) for number, place in goals.items()} == {

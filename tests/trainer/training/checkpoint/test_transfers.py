@@ -25,7 +25,7 @@ from paceline.training.checkpoint.progress import ProgressReporter
 from paceline.training.checkpoint.restore import Restored
 from paceline.training.checkpoint.resume_point import ResumePoint
 from paceline.training.checkpoint.saved_tensors import SliceLoader
-from paceline.training.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
+from paceline.training.checkpoint.shards import Chunks, ChunkTarget, ShardEntry, ShardPart, ShardReader
 from paceline.training.checkpoint.storage import lookup
 from paceline.training.checkpoint.storage.checkpoint_folder import Folder
 from paceline_core.errors import CheckpointSkipped
@@ -117,7 +117,9 @@ def test_requests_of_a_restart_grow_with_the_workers_and_the_coordinator_reads_n
         where = lookup.of_step(lookup.root(coordinator), 1)
         files = [write_state(where, rank, b"state") for rank in range(workers)]
         for rank in range(workers):
-            chunks = Chunks({"w": Entry((workers,), "int64", True, (rank,), (1,))}, {"w": torch.tensor([rank])}, {})
+            chunks = Chunks(
+                {"w": ShardEntry((workers,), "int64", True, (rank,), (1,))}, {"w": torch.tensor([rank])}, {}
+            )
             files += part_writer.write_part(ShardPart(1, 0, 1, 1, chunks, chunks, {}, (), None), where, rank)
         where.commit(new_manifest(coordinator, 1, [1], workers, {}, files))
         requests.clear()
@@ -127,7 +129,7 @@ def test_requests_of_a_restart_grow_with_the_workers_and_the_coordinator_reads_n
         for rank in range(workers):
             reader = ShardReader(Restored(chosen.place), 0, rank, ProgressReporter())
             for kind in ("parameters", "optimizer"):
-                reader.fill(kind, {"w": Target(loaded := torch.tensor([-1]), (rank,))})
+                reader.fill(kind, {"w": ChunkTarget(loaded := torch.tensor([-1]), (rank,))})
                 assert loaded == rank
         return requests.total()
 

@@ -11,7 +11,7 @@ from paceline.training.control.snapshot_store import SnapshotStore
 from paceline.training.data.loop_inference import LoopTracker
 from paceline.training.recovery import snapshot_schedule
 from paceline.training.recovery.host import ResumeHost
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 
 
@@ -138,7 +138,7 @@ def test_snapshots_are_taken_at_step_boundaries(name: str, monkeypatch: pytest.M
         def publish_snapshot(self, step, state):
             kept.append(step if state else -step)
 
-    state = Resume(ScriptState(LoopTracker(Sets(), PhaseClock())), Host(), lambda *_: None)
+    state = ResumeState(ScriptState(LoopTracker(Sets(), PhaseClock())), Host(), lambda *_: None)
     iteration = Iteration(0, steps=1)
     for event in sequence:
         if event == "mean":

@@ -23,7 +23,7 @@ from paceline.diagnosis.probe.loader_samples import LoaderSamples
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.stalls.idle_report import IdleReport
-from paceline.training.control.stalls.progress_watch import ProgressWatch
+from paceline.training.control.stalls.progress_watch import WorkerWatch
 from paceline_core.lifecycle.launch import Role
 from tests.support.inprocess import launch
 from tests.support.runs import LONGEST_SECONDS, Run, command, environment, eventually, manifest, write
@@ -40,7 +40,7 @@ def test_reports_carry_the_scripts_timeout_unless_the_manifest_overrules_it(
     monkeypatch, manifest_timeout, script_timeout, reported
 ):
     settings = launch(Role.WORKER, gradients={"timeoutSeconds": manifest_timeout})
-    watch = ProgressWatch(settings, PhaseClock(), LoaderSamples())
+    watch = WorkerWatch(settings, PhaseClock(), LoaderSamples())
     watch.respect(script_timeout)
     clock = SimpleNamespace(monotonic=iter([0.0, 1000.0]).__next__)
     monkeypatch.setattr("paceline.diagnosis.stalls.idle_watch.time", clock)
@@ -63,8 +63,8 @@ def test_longer_script_timeout_takes_precedence(run: Run) -> None:
 
 
 def test_progress_watch_error_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(ProgressWatch, "_samples", lambda _: 1 / 0)
-    watch = ProgressWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples())
+    monkeypatch.setattr(WorkerWatch, "_samples", lambda _: 1 / 0)
+    watch = WorkerWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples())
     watch.start(unmodified=False)
     watch.stop()
     assert "a hang of worker-0 will not be reported: ZeroDivisionError" in caplog.text
@@ -80,7 +80,7 @@ def test_stacks_include_script_threads_but_no_values() -> None:
     thread = threading.Thread(target=prefetch, args=("hunter2",), name="hunter2")
     thread.start()
     started.wait()
-    text = json.dumps(ProgressWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples()).stacks())
+    text = json.dumps(WorkerWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples()).stacks())
     done.set()
     thread.join()
     assert "prefetch" in text

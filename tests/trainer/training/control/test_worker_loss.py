@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paceline.training.control.member import Activity, Member, SnapshotAge
+from paceline.training.control.member import Member, ScriptActivity, SnapshotAge
 from paceline.training.control.worker_loss import Admission, Response, Situation, admission, can_quarantine, respond
 from paceline_core.knobs import Knobs
 from paceline_core.spec import RING
@@ -13,7 +13,7 @@ SYNCHRONOUS = Knobs(replaces_alone=True)
 ASYNCHRONOUS = Knobs(replaces_alone=True, quorum=1)
 RECENT = SnapshotAge(step=50, stored=990.0)
 OLD = SnapshotAge(step=50, stored=900.0)
-TRAINING = Member(activity=Activity.TRAINING, has_started=True, has_pushed=True, snapshot=RECENT)
+TRAINING = Member(activity=ScriptActivity.TRAINING, has_started=True, has_pushed=True, snapshot=RECENT)
 SITUATION = Situation(
     SYNCHRONOUS,
     is_supervised=True,
@@ -34,7 +34,7 @@ RESPONSES = {
     "before its first push": (UNTRAINED, {}, Response.WAIT),
     "before its first snapshot in a ring": (UNTRAINED, {"knobs": RING}, Response.RESTART_ALL),
     "before the ring has met": (UNTRAINED | {"has_started": False}, {"knobs": RING}, Response.WAIT),
-    "finished": ({"activity": Activity.FINISHED}, {}, Response.RESTART_ALL),
+    "finished": ({"activity": ScriptActivity.FINISHED}, {}, Response.RESTART_ALL),
     "collectives not cached": ({}, {"can_replay_calls": False}, Response.RESTART_ALL),
     "server terminating": ({}, {"servers_end": True}, Response.RESTART_ALL),
     "ring": ({}, {"knobs": RING}, Response.WAIT),

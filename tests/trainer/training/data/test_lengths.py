@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from paceline.training.data.position import DataPosition
-from paceline.training.worker.training import Training
+from paceline.training.worker.training import WorkerTraining
 from paceline_core.errors import UsageError
 from tests.support.runs import environment, manifest, write
 from tests.support.trainer.resume_data_position import Script, shuffled
@@ -295,7 +295,7 @@ def test_lengths_are_refused_for_sharded_data():
     with pytest.raises(UsageError, match="give every worker the whole dataset"):
         worker.shard(loader(4), presharded=True, lengths=FOUR)
     with pytest.raises(UsageError, match="already sharded"):
-        Training.shard(None, worker.shard(loader(4)), lengths=FOUR)
+        WorkerTraining.shard(None, worker.shard(loader(4)), lengths=FOUR)
 
 
 @pytest.mark.parametrize(("batch_size", "lengths"), [(1, FOUR[::-1]), (2, FOUR)])

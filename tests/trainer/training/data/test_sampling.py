@@ -37,7 +37,7 @@ from paceline.training.data.epochs import Epochs
 from paceline.training.data.random_state import CommonRandom
 from paceline.training.data.sampling import batched, batches_length, mix, share, share_length
 from paceline.training.data.sharded_loader import ShardedLoader
-from paceline.training.worker.training import Training
+from paceline.training.worker.training import WorkerTraining
 from paceline_core.errors import UsageError
 from tests.support.seeds import examples
 from tests.support.trainer.resume_data_position import Script
@@ -695,7 +695,7 @@ def test_exhausted_stream_raises_a_clear_error() -> None:
 def test_sharded_loader_is_not_sharded_again() -> None:
     (a,) = workers(1)
     batches = a.shard(loader())
-    assert Training.shard(None, batches) is batches  # type: ignore[arg-type]
+    assert WorkerTraining.shard(None, batches) is batches  # type: ignore[arg-type]
 
 
 def test_epochs_accepts_an_unsharded_loader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -708,9 +708,9 @@ def test_stop_iteration_after_resume_is_explained() -> None:
     resume = SimpleNamespace(snapshot=object(), is_before_position=False, follows_empty_epoch=True)
     training: Any = SimpleNamespace(backend=None, resume=resume, _has_read_data=True, needs_dry_runs=False)
     training.launch = SimpleNamespace(shares_gpu=False)
-    assert "for x, y in batches" in str(Training._explain(training, StopIteration()))
+    assert "for x, y in batches" in str(WorkerTraining._explain(training, StopIteration()))
     resume.snapshot = None
-    assert isinstance(Training._explain(training, StopIteration()), StopIteration)
+    assert isinstance(WorkerTraining._explain(training, StopIteration()), StopIteration)
 
 
 def test_unshardable_inputs_are_rejected_with_a_reason() -> None:

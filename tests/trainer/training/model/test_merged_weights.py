@@ -81,7 +81,7 @@ def test_merge_needs_memory_for_only_a_few_tensors(tmp_path: Path) -> None:
 
 def test_missing_worker_of_a_sharded_model_is_reported(tmp_path: Path) -> None:
     """The tensors of the other workers may look complete, because replicas take turns."""
-    metadata = sharded_weights.metadata({"bias": sharded_weights.Placement((0,), (2,), ("bias",))})
+    metadata = sharded_weights.metadata({"bias": sharded_weights.ChunkPlacement((0,), (2,), ("bias",))})
     path = tmp_path / weight_files.worker_file(0)
     weights.save({"bias": torch.ones(2)}, path, metadata | {sharded_weights.WORKERS: "2"})
     with pytest.raises(ValueError, match="the weights of worker-1 are missing"):

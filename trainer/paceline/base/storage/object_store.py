@@ -39,7 +39,7 @@ CLIENT_OPTIONS = ("allow_http", "proxy_url", "proxy_ca_certificate", "proxy_excl
 T = TypeVar("T")
 
 
-class Transfer(NamedTuple):
+class TransferLimits(NamedTuple):
     """The limits on moving one file, in bytes: the smallest and largest request, and all that run at once."""
 
     least: int
@@ -55,10 +55,10 @@ class Transfer(NamedTuple):
         return piece, min(CONNECTIONS, self.memory // piece)
 
 
-UPLOAD = Transfer(LEAST_PIECE, LEAST_PIECE, 20 << 20)
-DOWNLOAD = Transfer(4 << 20, 4 << 20, 16 << 20)
-BULK_UPLOAD = Transfer(LEAST_PIECE, 32 << 20, 160 << 20)
-BULK_DOWNLOAD = Transfer(2 << 20, 16 << 20, 128 << 20)
+UPLOAD = TransferLimits(LEAST_PIECE, LEAST_PIECE, 20 << 20)
+DOWNLOAD = TransferLimits(4 << 20, 4 << 20, 16 << 20)
+BULK_UPLOAD = TransferLimits(LEAST_PIECE, 32 << 20, 160 << 20)
+BULK_DOWNLOAD = TransferLimits(2 << 20, 16 << 20, 128 << 20)
 
 
 class ObjectStore(Store):

@@ -9,13 +9,13 @@ from pathlib import Path
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable, printable_lines
 from paceline.cli.resume_check.comparison import (
-    Baseline,
     Difference,
     DifferingPart,
+    StableResults,
     different_end,
     first_different_step,
 )
-from paceline.cli.resume_check.trials import Trial, Trials
+from paceline.cli.resume_check.trials import TrialRun, Trials
 from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
 from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline.training.recovery.check_files import UNCALLED_HOOKS, CheckPlan
@@ -91,7 +91,7 @@ class ResumeCheck:
             _print(f"The script is not deterministic, so its resume cannot be checked. Likely cure: {SEED}.")
             return False
         _print(f"undisturbed twice: the same {reference.steps} steps")
-        baseline = Baseline(reference.kept, again.kept)
+        baseline = StableResults(reference.kept, again.kept)
         has_hooks = any(UNCALLED_HOOKS in warning for warning in reference.result.warnings)
         if has_hooks and reference.output and reference.output[-1:] == again.output[-1:] and not is_stopped:
             self._last_line = reference.output[-1]
@@ -113,7 +113,7 @@ class ResumeCheck:
         _print("All that was compared resumes exactly." if all(verdicts) else "The script does not resume exactly.")
         return all(verdicts)
 
-    def _check_continued(self, reference: Trial, finished: Trial, baseline: Baseline) -> bool:
+    def _check_continued(self, reference: TrialRun, finished: TrialRun, baseline: StableResults) -> bool:
         """Resume from the checkpoint of the last step. The script must make no step, and end with the same results."""
         saved = Folder(self._folder_of(AGAIN) / "run" / FOLDER).complete()
         if not saved:
@@ -126,7 +126,7 @@ class ResumeCheck:
         _print(f"{CONTINUED}: exact; all resumed from step {reference.steps}")
         return True
 
-    def _check(self, disturbance: Disturbance, reference: Trial, baseline: Baseline, last_step: int) -> bool:
+    def _check(self, disturbance: Disturbance, reference: TrialRun, baseline: StableResults, last_step: int) -> bool:
         name = disturbance.name
         saves = disturbance.replay_until is None
         checkpoint = checkpoint_step(reference) if saves else MAX_COUNT
@@ -156,7 +156,7 @@ class ResumeCheck:
         checkpoint: int = MAX_COUNT,
         disturbance: Disturbance | None = None,
         resume: CheckpointLocation | None = None,
-    ) -> Trial:
+    ) -> TrialRun:
         self._runs += 1
         self._show(f"run {self._runs}: {name}")
         plan = CheckPlan(
@@ -178,7 +178,7 @@ class ResumeCheck:
         standard_streams.say(printable(f"[{time.monotonic() - self._start:3.0f} s] {text}", LONGEST))
 
 
-def checkpoint_step(reference: Trial) -> int:
+def checkpoint_step(reference: TrialRun) -> int:
     """Return the step at which to save a checkpoint before the kill.
 
     It is past the middle of the run, and in the second epoch if enough steps remain after that.
@@ -209,7 +209,7 @@ def _keep_only_logs(folder: Path) -> None:
         weights.unlink()
 
 
-def _is_same(name: str, reference: Trial, trial: Trial, baseline: Baseline) -> bool:
+def _is_same(name: str, reference: TrialRun, trial: TrialRun, baseline: StableResults) -> bool:
     """Return True if a run has the reference's results. Otherwise print its first difference or its error."""
     difference = _difference(reference, trial)
     error = trial.result.error
@@ -225,7 +225,7 @@ def _is_same(name: str, reference: Trial, trial: Trial, baseline: Baseline) -> b
     return difference is None
 
 
-def _difference(reference: Trial, trial: Trial) -> Difference | None:
+def _difference(reference: TrialRun, trial: TrialRun) -> Difference | None:
     difference = first_different_step(reference.records, trial.records)
     if difference is not None or trial.result.error:
         return difference
@@ -233,7 +233,7 @@ def _difference(reference: Trial, trial: Trial) -> Difference | None:
     return different_end(reference.records, trial.records, has_same_weights)
 
 
-def _print_failure(name: str, trial: Trial) -> bool:
+def _print_failure(name: str, trial: TrialRun) -> bool:
     """Print a run's error, and return True if it has one."""
     if not (error := trial.result.error):
         return False

@@ -58,7 +58,7 @@ class Difference:
     text: str
 
 
-class Baseline:
+class StableResults:
     """The results, other than weights, on which two uninterrupted runs agree.
 
     Results that vary anyway, such as times, are not compared.

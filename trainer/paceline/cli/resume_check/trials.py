@@ -39,7 +39,7 @@ OBSTACLES = (("runPolicy", "backoffLimit"), ("runPolicy", "suspend"))
 
 
 @dataclass(frozen=True)
-class Trial:
+class TrialRun:
     """One finished run."""
 
     records: Records
@@ -126,7 +126,7 @@ class Trials:
             spec.pop(SERVERS_FIELD, None)
             spec["topology"] = modes.WITHOUT_SERVERS
 
-    def run(self, plan: CheckPlan, checkpoint_step: int, resume: CheckpointLocation | None = None) -> Trial:
+    def run(self, plan: CheckPlan, checkpoint_step: int, resume: CheckpointLocation | None = None) -> TrialRun:
         """Run the training once, with its files and checkpoints in the plan's folder.
 
         Raises SpecError or KeyboardInterrupt.
@@ -153,7 +153,7 @@ class Trials:
             raise KeyboardInterrupt
         written = [KeptValue(kind="file", name=name, value=digest) for name, digest in files.digests().items()]
         kept = [*plan.kept_values(), *written]
-        return Trial(
+        return TrialRun(
             plan.records(), display.ending, plan.kill_marker.exists(), display.save_error, kept, [*display.output]
         )
 

@@ -21,7 +21,7 @@ FSDP_MODULE = "torch.distributed.fsdp.sharded_grad_scaler"  # Its scaler has met
 MAX_CALLS = 16
 
 
-class _Call(NamedTuple):
+class _ScaleCall(NamedTuple):
     """A call of `scale` whose result has not been backpropagated."""
 
     result: Callable[[], Any]  # A weak reference, which keeps no graph alive.
@@ -37,7 +37,7 @@ class LossScaling:
 
     def __init__(self, updated: Callable[[], None]) -> None:
         self._updated = updated
-        self._calls = deque[_Call](maxlen=MAX_CALLS)
+        self._calls = deque[_ScaleCall](maxlen=MAX_CALLS)
         self._observes_fsdp = False
         self._observe(SCALER)
 
@@ -79,7 +79,7 @@ class LossScaling:
     def _scaled(self, scaler: Any, loss: Any, result: Any) -> None:
         factor = compat.attribute(scaler, "_scale", "a scaled loss may not be shown", None)
         if isinstance(result, torch.Tensor):
-            self._calls.append(_Call(ref(result), loss.detach(), factor))
+            self._calls.append(_ScaleCall(ref(result), loss.detach(), factor))
         elif isinstance(result, (list, tuple)):
             for each, scaled in zip(loss, result, strict=True):
                 self._scaled(scaler, each, scaled)

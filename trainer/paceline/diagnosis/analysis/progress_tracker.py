@@ -13,11 +13,11 @@ from paceline.base.terminal.text import printable
 from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis import resume
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin, SavedWeights, SlowLine, Unsaved
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, SavedWeights, SlowLine, StepOrigin, Unsaved
 from paceline_core.diagnosis.health import HealthReason, HealthWarning
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.measurements import WorkerFacts
-from paceline_core.diagnosis.resume import Resume
+from paceline_core.diagnosis.resume import StartingPoint
 from paceline_core.diagnosis.script_progress import LOCATION_LENGTH, WARNING_LENGTH, ScriptProgress, SeenSave
 from paceline_core.diagnosis.time_spent import DELIVERY_SECONDS
 
@@ -60,7 +60,7 @@ class ProgressTracker:
         self._job = job
         self._earlier = earlier
         self._clock = StepClock()
-        self._resume: Resume | None = None
+        self._resume: StartingPoint | None = None
         self._previous_step: int | None = None
         self._evidence: ScriptProgress | None = None
         self._evidence_at = 0.0
@@ -81,7 +81,7 @@ class ProgressTracker:
     @property
     def has_own_steps(self) -> bool:
         """Return True if the step at which the script has started is known."""
-        return self._resume is not None and self._resume.origin is not Origin.UNKNOWN
+        return self._resume is not None and self._resume.origin is not StepOrigin.UNKNOWN
 
     @property
     def total_steps(self) -> int | None:
@@ -138,7 +138,7 @@ class ProgressTracker:
         """Return the progress for /status, or None before the first step."""
         if self._clock.last is None or self._held:
             return None
-        found = self._resume or Resume(Origin.UNKNOWN)
+        found = self._resume or StartingPoint(StepOrigin.UNKNOWN)
         steps = max(self._steps.values())
         unreported = max(0, (self._ended_after or 0) - steps)
         unreported_seconds = unreported * self._clock.seconds / max(1, steps - 1)
@@ -168,7 +168,9 @@ class ProgressTracker:
         if not is_overdue and (earlier is None or not self._has_heard_rank_0):
             return []
         if self._evidence is None:
-            self._resume = Resume(Origin.NEW if earlier is not None and earlier.latest is None else Origin.UNKNOWN)
+            self._resume = StartingPoint(
+                StepOrigin.NEW if earlier is not None and earlier.latest is None else StepOrigin.UNKNOWN
+            )
         else:
             start = replace(self._evidence.start, awaits_scheduler=False) if is_last else self._evidence.start
             self._resume = resume.judge(start, earlier)
@@ -197,10 +199,10 @@ class ProgressTracker:
         is_copied = save.is_in_working_directory and self._job.stores_working_directory
         return self._job.is_in_pods and save.is_on_own_disk and not is_copied
 
-    def _unsaved(self, found: Resume, step: int, seconds_since_start: float, now: float) -> Unsaved:
+    def _unsaved(self, found: StartingPoint, step: int, seconds_since_start: float, now: float) -> Unsaved:
         saves = [each for each in self._saves() if not self._is_on_pod_disk(each)] or self._saves()
         if not saves:
-            last_save = found.first_step if found.origin is Origin.RESUMED else None
+            last_save = found.first_step if found.origin is StepOrigin.RESUMED else None
             return Unsaved(steps=step - found.first_step, seconds=round(seconds_since_start, 3), last_save=last_save)
         last = saves[-1]
         return Unsaved(

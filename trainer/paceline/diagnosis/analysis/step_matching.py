@@ -16,7 +16,7 @@ AVERAGED_STEPS = 20  # A worker's average covers about this many steps, or this 
 AVERAGED_ROUNDS = 4
 
 
-class Roster(Protocol):
+class ActiveWorkers(Protocol):
     """The interface through which the statistics ask which workers are training. Its methods must not take a lock."""
 
     left_out: set[int]  # The lost workers that the others train without.
@@ -46,7 +46,7 @@ class MatchedStep(NamedTuple):
 class LockstepMatching:
     """A matcher of steps by number, for a training in which every step waits for all workers."""
 
-    def __init__(self, world_size: int, roster: Roster) -> None:
+    def __init__(self, world_size: int, roster: ActiveWorkers) -> None:
         self._world_size = world_size
         self._roster = roster
         self._open: dict[int, dict[int, tuple[Work, float, bool]]] = {}  # Step -> worker -> work, wait, is warming up.
@@ -105,7 +105,7 @@ def _with_transit(step: Mapping[int, Work], arrivals: Mapping[int, float]) -> di
 class AverageMatching:
     """A matcher for workers that step at their own pace. Its steps consist of each worker's moving average."""
 
-    def __init__(self, world_size: int, roster: Roster, local_steps: int) -> None:
+    def __init__(self, world_size: int, roster: ActiveWorkers, local_steps: int) -> None:
         self._world_size = world_size
         self._roster = roster
         self._memory = max(AVERAGED_STEPS, AVERAGED_ROUNDS * local_steps)

@@ -14,7 +14,7 @@ from paceline.diagnosis.analysis.job_evidence import JobEvidence
 from paceline.diagnosis.analysis.loss_metrics import LossMetrics
 from paceline.diagnosis.analysis.progress_tracker import EarlierLedger, ProgressTracker, WorkerReport
 from paceline.diagnosis.analysis.step_log import StepLog
-from paceline.diagnosis.analysis.step_matching import AverageMatching, LockstepMatching, MatchedStep, Roster
+from paceline.diagnosis.analysis.step_matching import ActiveWorkers, AverageMatching, LockstepMatching, MatchedStep
 from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
 from paceline.diagnosis.analysis.time_accounting import TimeAccounting
 from paceline.diagnosis.analysis.training_health import TrainingHealth
@@ -38,7 +38,7 @@ COPIED_AT_ONCE = 64  # Workers that /status copies while it holds the lock that 
 OPTIMIZERS_WORKERS = 2000  # With more workers, /status has only each one's first optimizer, as readers limit its size.
 
 
-class History(Protocol):
+class CurveRecorder(Protocol):
     """A recorder of curves, for the live page."""
 
     def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
@@ -62,8 +62,8 @@ class TrainingStatistics:
         self,
         job: Job,
         instruments: Instruments,
-        roster: Roster,
-        history: History,
+        roster: ActiveWorkers,
+        history: CurveRecorder,
         log: StepLog,
         earlier: EarlierLedger = lambda: Ledger(0.0),
     ) -> None:

@@ -18,7 +18,7 @@ from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable_lines
 from paceline.diagnosis.analysis.job_evidence import JobEvidence
 from paceline.diagnosis.observe import ends, outcome, publisher, rank_logs
-from paceline.diagnosis.observe.attempt import ANALYSIS, LONGEST, Attempt, result_of, say
+from paceline.diagnosis.observe.attempt import ANALYSIS, LONGEST, ObservedAttempt, result_of, say
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence, of_ranks
 from paceline.diagnosis.observe.settings import SIGNALS, Settings
@@ -52,8 +52,8 @@ class Analysis:
         self.metrics = Instruments((), {}, DETAILED)  # Those of the current attempt are registered in it.
         self._settings = settings
         self._folder = Path(settings.folder)
-        self._attempt: Attempt | None = None
-        self._trained: Attempt | None = None  # The latest earlier attempt that made steps.
+        self._attempt: ObservedAttempt | None = None
+        self._trained: ObservedAttempt | None = None  # The latest earlier attempt that made steps.
         self._earlier_losses = LossCurves()
         self._started = time.time()
         self._chronicle: Chronicle | None = None  # From the first attempt on.
@@ -206,7 +206,7 @@ class Analysis:
             self._chronicle = self._chronicle or Chronicle(number, self._started)
             if self._chronicle.attempt != number:
                 self._chronicle.begin_attempt(number, self._started)
-            self._attempt = Attempt(
+            self._attempt = ObservedAttempt(
                 self._settings,
                 number,
                 own.world_size,

@@ -75,7 +75,7 @@ def result_of(
     )
 
 
-class Attempt:
+class ObservedAttempt:
     """One start of the job's processes, as an observer sees it.
 
     `started` is Unix time, and `now` time.monotonic. `earlier` has the losses of the attempts before it. The attempt

@@ -16,7 +16,7 @@ from paceline.diagnosis.stalls import stacks
 from paceline_core.bounds import MAX_WORKERS
 from paceline_core.errors import SpecError
 from paceline_core.failures import starts
-from paceline_core.failures.starts import Stage, Starting
+from paceline_core.failures.starts import Starting, StartStage
 
 NAME = re.compile(r"([0-9a-f]{8})\.[0-9]{1,10}\.json")
 MAX_BYTES = 256 << 10
@@ -91,14 +91,16 @@ def of_ranks(records: Sequence[StartRecord]) -> dict[int, StartRecord]:
 
     A rank's helper processes inherit its environment variables, and so report the same rank.
     """
-    ordered = sorted(records, key=lambda record: record.stage != Stage.ALONE)
+    ordered = sorted(records, key=lambda record: record.stage != StartStage.ALONE)
     return {record.rank: record for record in ordered if record.rank is not None}
 
 
 def evidence(records: Sequence[StartRecord]) -> list[Starting]:
     """Convert the start records to the input of `failures.starts`, leaving out the ranks' helper processes."""
     chosen = of_ranks(records)
-    kept = (each for each in records if each.rank is None or each.stage != Stage.ALONE or chosen[each.rank] is each)
+    kept = (
+        each for each in records if each.rank is None or each.stage != StartStage.ALONE or chosen[each.rank] is each
+    )
     return [_starting(record) for record in kept]
 
 
@@ -125,7 +127,7 @@ class StartNotes:
         """
         self._has_seen_process |= bool(records)
         ranks = of_ranks(records)
-        watched = list(ranks.values()) or [each for each in records if each.stage != Stage.LAUNCHER]
+        watched = list(ranks.values()) or [each for each in records if each.stage != StartStage.LAUNCHER]
         still = min((record.idle.seconds for record in watched), default=0.0)
         is_silent = not self._has_seen_process and now - self._began >= max(self._limit, IMPORT_SECONDS)
         if still < self._limit and not is_silent:

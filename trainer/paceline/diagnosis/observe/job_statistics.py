@@ -56,7 +56,7 @@ MISSING = (
 
 
 class JobStatistics:
-    """The statistics of one attempt of an observed job. The object also implements `Roster`.
+    """The statistics of one attempt of an observed job. The object also implements `ActiveWorkers`.
 
     By default, it creates its own metrics, keeps no step log, and detects stalls with the user's `stall_seconds`. Pass
     `instruments`, `log` or `stalls` to replace those defaults. Times are from time.monotonic.

@@ -27,10 +27,10 @@ from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import FOLDER, PERIOD, StartRecord
 from paceline.diagnosis.records.encoding import json_line
 from paceline.diagnosis.stalls import own_stacks, working_threads
-from paceline.diagnosis.stalls.activity import Activity
+from paceline.diagnosis.stalls.activity import WorkDetector
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.backports import zip
-from paceline_core.failures.starts import Stage
+from paceline_core.failures.starts import StartStage
 
 log = logging.getLogger("paceline")
 
@@ -51,7 +51,7 @@ class StartWatch:
         self._moved = time.monotonic()
         self._frames: list[thread_stacks.Frame] = []
         self._worked = self._moved  # When the stack last changed, or there was activity.
-        self._activity = Activity(settings.stall_timeout / 4) if settings.stall_timeout else None
+        self._activity = WorkDetector(settings.stall_timeout / 4) if settings.stall_timeout else None
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="start", daemon=True)
         self._thread.start()
@@ -95,7 +95,9 @@ class StartWatch:
             self._line = line
             self._moved = now
         stage, rank, world_size = self._identify(frames)
-        waiting = stage is Stage.JOINING or own_stacks.is_waiting(frames, has_hidden_waits=stage is Stage.JOINED)
+        waiting = stage is StartStage.JOINING or own_stacks.is_waiting(
+            frames, has_hidden_waits=stage is StartStage.JOINED
+        )
         if frames != self._frames or self._has_worked(now, threads, waiting):
             self._frames = frames
             self._worked = now
@@ -111,16 +113,16 @@ class StartWatch:
         waits = waiting is True or (on_device and waiting is None)
         return self._activity.has_worked(now, working_threads.of_this_process(threads, self._watched, waits, on_device))
 
-    def _identify(self, frames: Sequence[thread_stacks.Frame]) -> tuple[Stage, int | None, int | None]:
+    def _identify(self, frames: Sequence[thread_stacks.Frame]) -> tuple[StartStage, int | None, int | None]:
         if thread_stacks.is_in_launcher(frames):
-            return Stage.RENDEZVOUS if thread_stacks.is_in_rendezvous(frames) else Stage.LAUNCHER, None, None
+            return StartStage.RENDEZVOUS if thread_stacks.is_in_rendezvous(frames) else StartStage.LAUNCHER, None, None
         if dist.is_available() and dist.is_initialized():
-            return Stage.JOINED, dist.get_rank(), dist.get_world_size()
+            return StartStage.JOINED, dist.get_rank(), dist.get_world_size()
         if not any(function == "init_process_group" for _, _, function in frames):
-            return Stage.ALONE, *launcher_ranks.of_process(os.environ)
+            return StartStage.ALONE, *launcher_ranks.of_process(os.environ)
         given = thread_stacks.arguments_of(self._watched, "init_process_group", ("rank", "world_size"))
         rank, world_size = (
             value if isinstance(value, int) and value >= 0 else launcher_ranks.number(os.environ.get(name))
             for value, name in zip(given or (None, None), ("RANK", "WORLD_SIZE"), strict=True)
         )
-        return Stage.JOINING, rank, world_size
+        return StartStage.JOINING, rank, world_size

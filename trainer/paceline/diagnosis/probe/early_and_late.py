@@ -17,7 +17,7 @@ from paceline.base.terminal.text import printable
 from paceline.diagnosis.probe import stack_rules
 from paceline.diagnosis.probe.script_calls import Counts
 from paceline.diagnosis.probe.stack_sampler import Sample
-from paceline_core.diagnosis.evidence import MAX_NAMED, CallCount, EarlyAndLate, LineTime, Period, Resources
+from paceline_core.diagnosis.evidence import MAX_NAMED, CallCount, EarlyAndLate, LineTime, PeriodMeans, Resources
 from paceline_core.diagnosis.measurements import Phase
 from paceline_core.diagnosis.memory import MemoryStatus
 from paceline_core.diagnosis.samples import Activity, summed
@@ -53,8 +53,8 @@ class _Block:
             summed(self.calls, later.calls),
         )
 
-    def period(self, lines: Sequence[str], calls: Sequence[tuple[str, str]]) -> Period:
-        return Period(
+    def period(self, lines: Sequence[str], calls: Sequence[tuple[str, str]]) -> PeriodMeans:
+        return PeriodMeans(
             self.first_step,
             self.last_step,
             {str(phase): seconds / self.steps for phase, seconds in self.phases.items()},

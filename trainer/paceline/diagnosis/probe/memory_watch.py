@@ -10,7 +10,7 @@ import torch
 from paceline.base import cgroups
 from paceline.base._torch import device as devices
 from paceline.base._torch.fail_safe import fail_safe
-from paceline_core.diagnosis.memory import PARTS, MemoryStatus, Reading, Trend
+from paceline_core.diagnosis.memory import PARTS, MemoryReading, MemoryStatus, Trend
 
 # Only a scan of a loader's page tables shows copy-on-write, and its cost grows with the process. So the next scan
 # follows after a multiple of its CPU time, which is smaller while the loaders grow, because a trend needs
@@ -53,11 +53,11 @@ class MemoryWatch:
             return False
         process = own["RssAnon"] + own.get("VmSwap", 0)
         self._scan(loaders, room, now)
-        self._trends["process"].add(Reading(now, self._steps, process, room))
-        self._trends["loaders"].add(Reading(now, self._steps, self._loaders, room))
+        self._trends["process"].add(MemoryReading(now, self._steps, process, room))
+        self._trends["loaders"].add(MemoryReading(now, self._steps, self._loaders, room))
         peak, device_room = devices.memory_peak_and_room(self._device)
         if peak:
-            self._trends["device"].add(Reading(now, self._steps, peak, device_room))
+            self._trends["device"].add(MemoryReading(now, self._steps, peak, device_room))
         before = self.status.growth if self.status else ()
         growth = tuple(trend.growth for trend in self._trends.values() if trend.growth)
         is_level = self._trends["process"].is_level and self._trends["loaders"].is_level

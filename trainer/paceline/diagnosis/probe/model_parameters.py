@@ -21,7 +21,7 @@ from paceline_core.text_length import TEXT_LENGTH
 MAX_MODELS = 64  # A script may create a module for each step.
 
 
-class Entry(NamedTuple):
+class NamedParameter(NamedTuple):
     """A parameter, with its name and the number of its optimizer, which is 0 if none that has stepped holds it."""
 
     tensor: torch.Tensor
@@ -79,18 +79,18 @@ class ModelParameters:
         self.optimizers[optimizer] = self._optimizers_seen
         return True
 
-    def entries(self) -> dict[int, Entry]:
+    def entries(self) -> dict[int, NamedParameter]:
         """Return the parameters by their ids: first those of the models, and then those that only an optimizer has."""
         held = {
-            id(tensor): Entry(tensor, f"tensor {index} of optimizer {number}", number, False)
+            id(tensor): NamedParameter(tensor, f"tensor {index} of optimizer {number}", number, False)
             for optimizer, number in list(self.optimizers.items())
             for index, tensor in enumerate(trained_parameters(optimizer))
         }
-        entries: dict[int, Entry] = {}
+        entries: dict[int, NamedParameter] = {}
         for name, tensor in self._named():
             if id(tensor) not in entries:
                 own = held.pop(id(tensor), None)
-                entries[id(tensor)] = Entry(tensor, name, own.optimizer if own else 0, True)
+                entries[id(tensor)] = NamedParameter(tensor, name, own.optimizer if own else 0, True)
         return {**entries, **held}
 
     def _named(self) -> Iterator[tuple[str, torch.Tensor]]:

@@ -14,7 +14,7 @@ from paceline.base.parameters import trained_parameters
 MAX_PARTS = 10_000
 
 
-class Call(NamedTuple):
+class OptimizerCall(NamedTuple):
     """One call of an optimizer."""
 
     optimizer: int  # Its id.
@@ -37,7 +37,7 @@ class OptimizerCalls:
         self._leader: int | None = None  # A part is known by the id of its first parameter.
         self._counted = 0  # The id of the optimizer that ended the latest step.
         self._led = 0  # The steps since the lead was taken.
-        self._others: dict[int, Call] = {}  # The other parts of this step, in order.
+        self._others: dict[int, OptimizerCall] = {}  # The other parts of this step, in order.
         self._previous: list[int] = []  # Those of the previous step.
 
     def share(self, parameters: Iterable[torch.Tensor], owner: object) -> None:
@@ -56,7 +56,7 @@ class OptimizerCalls:
             ids = map(id, trained_parameters(optimizer))
             self._optimizers[optimizer] = self._is_alone or not self._shared.isdisjoint(ids)
         is_shared = self._optimizers[optimizer]
-        call = Call(id(optimizer), is_shared, None if is_shared else count_collectives())
+        call = OptimizerCall(id(optimizer), is_shared, None if is_shared else count_collectives())
         if part == self._leader and (has_new_gradients or call.optimizer == self._counted):
             if self._passes_lead_to_last(call):
                 return False
@@ -73,12 +73,12 @@ class OptimizerCalls:
         self._others.clear()
         return True
 
-    def _takes_lead(self, part: int, call: Call, is_new: bool) -> bool:
+    def _takes_lead(self, part: int, call: OptimizerCall, is_new: bool) -> bool:
         if part in self._others:
             return call.is_shared or call.collectives != self._others[part].collectives
         return call.is_shared and (self._leader is None or (is_new and self._led > 1))
 
-    def _passes_lead_to_last(self, call: Call) -> bool:
+    def _passes_lead_to_last(self, call: OptimizerCall) -> bool:
         """Make the last of several optimizers the leading one once their order has repeated.
 
         Return True if so. A step is then one whole iteration of the script's loop.

@@ -26,7 +26,7 @@ from paceline.base._torch import device as devices
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.base.parameters import checksum, trained_parameters
 from paceline.diagnosis.probe import tensor_sizes
-from paceline.diagnosis.probe.model_parameters import Entry, ModelParameters
+from paceline.diagnosis.probe.model_parameters import ModelParameters, NamedParameter
 from paceline.diagnosis.probe.step_losses import gradient_of
 from paceline.diagnosis.probe.tensor_sizes import Numbers, dense
 from paceline_core.diagnosis.evidence import Parameter
@@ -182,12 +182,12 @@ class ParameterSamples:
         before = {key: values.clone() for key, values in tensor_sizes.sampled(weights).items()}
         self._updates[optimizer] = _Update(self._steps + 1, before)
 
-    def _sampled_with(self, optimizer: Optimizer, entries: Mapping[int, Entry]) -> Tensors:
+    def _sampled_with(self, optimizer: Optimizer, entries: Mapping[int, NamedParameter]) -> Tensors:
         """Return an optimizer's parameters. The first in a round also gets the trainable ones that none holds."""
         numbers = {self._parameters.optimizers[optimizer], *([0] if self._samples == 1 else [])}
         return {key: each.tensor for key, each in entries.items() if each.optimizer in numbers and _is_trained(each)}
 
-    def _read_start(self, entries: Mapping[int, Entry], keys: set[int]) -> None:
+    def _read_start(self, entries: Mapping[int, NamedParameter], keys: set[int]) -> None:
         weights = dense({key: entries[key].tensor for key in keys})
         if weights and not _is_capturing(weights):
             self._readings.append(_Reading(Moment.START, self._steps, _weights(weights), _rows(entries)))
@@ -230,7 +230,7 @@ def _gradients(tensors: Tensors) -> Tensors:
     return {key: gradient for key, gradient in gradients.items() if gradient is not None}
 
 
-def _is_trained(entry: Entry) -> bool:
+def _is_trained(entry: NamedParameter) -> bool:
     return bool(entry.optimizer) or entry.tensor.requires_grad
 
 
@@ -238,7 +238,7 @@ def _by_id(parameters: list[torch.Tensor]) -> Tensors:
     return {id(parameter): parameter for parameter in parameters}
 
 
-def _rows(entries: Mapping[int, Entry]) -> dict[int, Parameter]:
+def _rows(entries: Mapping[int, NamedParameter]) -> dict[int, Parameter]:
     return {key: entry.row() for key, entry in entries.items()}
 
 

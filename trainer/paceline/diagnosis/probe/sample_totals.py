@@ -8,12 +8,12 @@ from paceline.diagnosis.probe import stack_rules
 from paceline.diagnosis.probe.collector_pauses import Pause
 from paceline.diagnosis.probe.loader_samples import LoaderState
 from paceline.diagnosis.probe.phase_clock import Step
-from paceline.diagnosis.probe.stack_rules import Reading
+from paceline.diagnosis.probe.stack_rules import StackReading
 from paceline.diagnosis.probe.stack_sampler import Sample
 from paceline.diagnosis.records.reported_step import LINK
 from paceline_core.backports import bisect_left, bisect_right
 from paceline_core.diagnosis.measurements import Phase, Work
-from paceline_core.diagnosis.samples import COMPUTING, PARTS, Activity, Line, Part, Samples, Stack, summed
+from paceline_core.diagnosis.samples import COMPUTING, PARTS, Activity, CodeLine, Samples, Stack, StepPart, summed
 
 MIN_SAMPLES = 8  # Of a line or loop, before it can be called a Python loop.
 # The interpreter's shares of the time above which Python limits a line, and a loop.
@@ -38,7 +38,7 @@ class SampleTotals:
         self._seen = Counter[object]()
         self._ran_python = Counter[object]()
         self._training_loops = set[Loop]()
-        self._pending: list[tuple[Sample, Reading, Phase]] = []
+        self._pending: list[tuple[Sample, StackReading, Phase]] = []
         self._steps = 0
         self._phases: dict[Phase, float] = {}
         self._is_on_device = False
@@ -66,16 +66,16 @@ class SampleTotals:
             reading = stack_rules.read(stack)._replace(wait=stack_rules.wait_in(stack))
             self._pending.append((Sample(0.0, 0.0, seconds, stack, "wait"), reading, Phase.WAIT))
         if (waits or self._is_on_device) and (exchange := work.wait - sum(waits.values())) > 0:
-            self._pending.append((Sample(0.0, 0.0, exchange, (), "wait"), Reading(), Phase.WAIT))
+            self._pending.append((Sample(0.0, 0.0, exchange, (), "wait"), StackReading(), Phase.WAIT))
 
     def take(self) -> Samples:
         """Return the sums since the last call."""
-        lines = defaultdict[Line, float](float)
+        lines = defaultdict[CodeLine, float](float)
         stacks = defaultdict[Stack, float](float)
         for sample, reading, phase in self._pending:
             activity = self._activity(sample, reading, phase)
             is_busy = sample.is_device_idle is False
-            lines[Line(Part.DEVICE if is_busy else PARTS[phase], activity, reading.location, reading.call)] += (
+            lines[CodeLine(StepPart.DEVICE if is_busy else PARTS[phase], activity, reading.location, reading.call)] += (
                 sample.seconds
             )
             stacks[Stack(reading.frames, phase, activity, sample.has_gradients, is_busy)] += sample.seconds
@@ -85,7 +85,7 @@ class SampleTotals:
         self._phases = {}
         return samples.plus(Samples(), self._limit)
 
-    def _activity(self, sample: Sample, reading: Reading, phase: Phase) -> Activity:
+    def _activity(self, sample: Sample, reading: StackReading, phase: Phase) -> Activity:
         activity = reading.wait or reading.activity
         if activity is Activity.AWAITING_LOADER:
             activity = LOADER_STATES.get(sample.loader, activity)
@@ -97,18 +97,18 @@ class SampleTotals:
             return Activity.PYTHON_LOOP
         return Activity.LAUNCHING if sample.is_device_idle and activity in COMPUTING else activity
 
-    def _learn(self, reading: Reading, sample: Sample, part: Part) -> None:
+    def _learn(self, reading: StackReading, sample: Sample, part: StepPart) -> None:
         if len(self._seen) + len(self._training_loops) > MAX_SITES:
             for table in (self._seen, self._ran_python, self._training_loops):
                 table.clear()
         if reading.is_work:
             self._training_loops.update(reading.loops)
-        if part in (Part.STEP, Part.BETWEEN) and reading.activity in COMPUTING:
+        if part in (StepPart.STEP, StepPart.BETWEEN) and reading.activity in COMPUTING:
             for key in (reading.location, *reading.loops[-1:]):
                 self._seen[key] += 1
                 self._ran_python[key] += sample.ran_python
 
-    def _is_python_loop(self, reading: Reading) -> bool:
+    def _is_python_loop(self, reading: StackReading) -> bool:
         """Return True if a sample belongs to a Python loop of tiny operators, and not to a large operator.
 
         The interpreter is busy in the first case, and idle in the second.

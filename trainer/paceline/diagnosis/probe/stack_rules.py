@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paceline.diagnosis._torch import known_frames
 from paceline.diagnosis._torch.code_sites import Loop, Owner, Site
-from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.findings import SourceLocation
 from paceline_core.diagnosis.samples import COMPUTING, MAX_DEPTH, MODEL, Activity, Frames
 
 # The following are the starts of module names. One that ends with a colon leaves out its submodules.
@@ -47,7 +47,7 @@ RECOGNIZED = (
 )
 
 
-class Reading(NamedTuple):
+class StackReading(NamedTuple):
     """The interpretation of one sampled stack: its activity and the line that is responsible.
 
     A stack that is classified as an operator may later be reclassified as a Python loop, which takes many samples to
@@ -55,7 +55,7 @@ class Reading(NamedTuple):
     """
 
     activity: Activity = Activity.OPERATOR
-    location: Location | None = None
+    location: SourceLocation | None = None
     call: str = ""
     frames: Frames = ()
     wait: Activity | None = None  # The kind of collective that it is in.
@@ -87,12 +87,12 @@ def _called(stack: Sequence[Site]) -> str:
 
 
 @lru_cache(maxsize=4096)
-def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
-    """Return a stack's `Reading`: what the thread is doing, and which line is responsible."""
+def read(stack: tuple[Site, ...], has_gradients: bool = True) -> StackReading:
+    """Return a stack's `StackReading`: what the thread is doing, and which line is responsible."""
     while stack and stack[-1].module.endswith(HOOKS):
         stack = stack[:-1]  # The first Python code after a garbage collection is the hook that times it.
     if not stack:
-        return Reading()
+        return StackReading()
     model = _model_start(stack)
     activity = _activity(stack, is_in_model=model is not None)
     is_inference = model is not None and not has_gradients
@@ -102,9 +102,9 @@ def read(stack: tuple[Site, ...], has_gradients: bool = True) -> Reading:
     calls = (_label(site) for site in below if own.owner is Owner.USER and not _is_plumbing(site))
     calls_module = _model_start(below) is not None
     is_foreign = any(site.owner is Owner.LIBRARY for site in below) or (_has(below, UPDATE) and not calls_module)
-    return Reading(
+    return StackReading(
         activity,
-        Location(own.file, own.line, own.function),
+        SourceLocation(own.file, own.line, own.function),
         next(calls, "" if below else own.callee),
         _frames(stack, model),
         wait_in(stack) if _has(_split(stack)[1], COLLECTIVES) or _is_in(stack, GATHERS) else None,

@@ -21,7 +21,7 @@ MAX_DRAWS = 1000  # That are timed in one step. A pass over a dataset without an
 
 
 @dataclass
-class Iteration:
+class LoaderIteration:
     """The settings and state of a DataLoader's iterator. Times are from time.perf_counter."""
 
     processes: int = 0
@@ -36,14 +36,14 @@ class TimedLoaders:
     """The timer of the loaders that the training thread uses. Evaluation counts as the script's own work."""
 
     def __init__(self, clock: PhaseClock, loaders: LoaderSamples) -> None:
-        self.training = Iteration()  # The latest that has fed the training.
+        self.training = LoaderIteration()  # The latest that has fed the training.
         self.samples = 0  # In this step's batches, unless another part of Paceline has timed them.
         self.is_unpinned = False
         self._clock = clock
         self._loaders = loaders
         self._draws = 0  # In this step.
         self._stepped_at = 0.0
-        self._iterations = WeakKeyDictionary[Any, Iteration]()
+        self._iterations = WeakKeyDictionary[Any, LoaderIteration]()
         entry_points.observe(entry_points.LOADER_ITER, self._start)
         entry_points.observe(entry_points.ITERATOR_INIT, self._created)
         entry_points.observe(entry_points.ITERATOR_RESET, self._reset)
@@ -65,7 +65,7 @@ class TimedLoaders:
     @fail_safe("the loader's processes")
     def _created(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         iterator, loader, *_ = *arguments, *keywords.values()
-        iteration = Iteration(int(loader.num_workers), bool(loader.persistent_workers))
+        iteration = LoaderIteration(int(loader.num_workers), bool(loader.persistent_workers))
         self._iterations[iterator] = iteration
         if type(iterator).__module__ == entry_points.TORCHDATA:  # Not earlier, so that only the script imports it.
             entry_points.observe(entry_points.STATEFUL_LOADER_ITER, self._start)
@@ -125,8 +125,8 @@ class TimedLoaders:
         is_training = iteration.drawn_at > 0 and not self._clock.is_evaluating
         return self._begin(LoaderState.STARTING, is_training and self._clock.phase == "other")
 
-    def _iteration(self, iterator: Any) -> Iteration:
-        return self._iterations.get(iterator) or self._iterations.setdefault(iterator, Iteration())
+    def _iteration(self, iterator: Any) -> LoaderIteration:
+        return self._iterations.get(iterator) or self._iterations.setdefault(iterator, LoaderIteration())
 
     def _begin(self, state: LoaderState, is_timed: bool) -> AfterCall:
         self._loaders.state = state

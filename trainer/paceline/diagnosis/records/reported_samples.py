@@ -10,9 +10,9 @@ from typing import Annotated
 from paceline.base.terminal.text import printable
 from paceline_core import lazy_bounds as bounds
 from paceline_core.backports import dataclass, zip
-from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.findings import SourceLocation
 from paceline_core.diagnosis.measurements import Phase
-from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES, Activity, Frames, Line, Part, Samples, Stack
+from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES, Activity, CodeLine, Frames, Samples, Stack, StepPart
 
 NAME_LENGTH = 120  # Characters.
 StackState = tuple[Phase, Activity, bool, bool]
@@ -25,7 +25,7 @@ class ReportedSamples:
     steps: bounds.LongCount
     seconds: bounds.Seconds
     lines: Annotated[
-        list[tuple[Part, Activity, tuple[str, bounds.LineNumber, str] | None, str, bounds.Seconds]],
+        list[tuple[StepPart, Activity, tuple[str, bounds.LineNumber, str] | None, str, bounds.Seconds]],
         bounds.Meta(max_length=MAX_ENTRIES),
     ]
     stacks: Annotated[
@@ -51,7 +51,7 @@ class ReportedSamples:
     def samples(self) -> Samples:
         """Return the samples, with short, printable names."""
         lines = {
-            Line(part, activity, at and Location(_name(at[0]), at[1], _name(at[2])), _name(call)): seconds
+            CodeLine(part, activity, at and SourceLocation(_name(at[0]), at[1], _name(at[2])), _name(call)): seconds
             for part, activity, at, call, seconds in self.lines
         }
         states = chain(self.states, repeat(Stack(())[1:5]))  # Earlier releases report none.

@@ -1,7 +1,7 @@
 """Format the account, the breakdown of a step's time, as text."""
 
 from paceline.diagnosis.reports.formatting import duration
-from paceline_core.diagnosis.account import Account, Entry, Resource
+from paceline_core.diagnosis.account import Account, AccountEntry, Resource
 from paceline_core.diagnosis.measurements import WARM_UP_STEPS
 from paceline_core.status import GoodputStatus
 
@@ -35,17 +35,17 @@ def headline(account: Account, steps: int, spent: GoodputStatus | None) -> str:
     return text
 
 
-def shown(account: Account) -> list[Entry]:
+def shown(account: Account) -> list[AccountEntry]:
     """Return the entries that are large enough to be shown."""
     return [entry for entry in account.entries[:SHOWN_ENTRIES] if entry.share >= SHOWN_SHARE]
 
 
-def phase(entry: Entry, account: Account) -> str:
+def phase(entry: AccountEntry, account: Account) -> str:
     """Return an entry's phase, followed by ", GPU idle" if the GPU waits for the host in it."""
     return entry.phase + (", GPU idle" if account.device_idle is not None and entry.resource == Resource.HOST else "")
 
 
-def function(entry: Entry) -> str:
+def function(entry: AccountEntry) -> str:
     """Format an entry's function, followed by the line of the user's code that calls it."""
     if entry.function == "<module>" or not entry.line:
         return entry.line or entry.function

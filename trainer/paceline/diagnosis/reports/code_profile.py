@@ -6,7 +6,7 @@ from pydantic import Field, PlainValidator
 
 from paceline.diagnosis.reports.status_answer import Answer, Clean, Count, read_part
 from paceline_core.bounds import GREATEST
-from paceline_core.diagnosis.findings import Location
+from paceline_core.diagnosis.findings import SourceLocation
 from paceline_core.diagnosis.samples import MAX_DEPTH, MAX_ENTRIES
 
 FILE = "code.json"
@@ -17,7 +17,7 @@ Seconds = Annotated[float, Field(ge=0, le=GREATEST)]  # Per step.
 class SampledLine(Answer):
     """A line of code, with the library function and the part of a step in which it spends the most time."""
 
-    location: Annotated[Location, PlainValidator(lambda data: read_part(Location, data))]
+    location: Annotated[SourceLocation, PlainValidator(lambda data: read_part(SourceLocation, data))]
     call: Clean = ""
     part: Clean = ""
     seconds: Seconds

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from paceline_core import modes
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.attempt_progress import Origin
+from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.diagnosis.attribution import MIN_ROUNDS
 from paceline_core.diagnosis.findings import Finding, names
 from paceline_core.reporting.durations import duration as duration  # noqa: PLC0414 - The views use it.
@@ -256,7 +256,9 @@ def own_progress(status: Status, has_ended: bool) -> list[str]:
     if progress is None:
         return []
     began = wording.began(progress.origin, progress.first_step) if progress.id else ""
-    is_told = progress.origin == Origin.STARTED_OVER and any(each.reason == progress.origin for each in status.health)
+    is_told = progress.origin == StepOrigin.STARTED_OVER and any(
+        each.reason == progress.origin for each in status.health
+    )
     clauses = [f"{'the last' if has_ended else 'this'} attempt {began}"] if began and not is_told else []
     return clauses + ([wording.unsaved(progress.unsaved)] if progress.unsaved and not has_ended else [])
 

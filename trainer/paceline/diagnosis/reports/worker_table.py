@@ -16,7 +16,7 @@ LETTERS = {phase: (phase[0], colour) for phase, colour in palette.PHASES.items()
 
 
 @dataclass(frozen=True)
-class Column:
+class TableColumn:
     """One table column. If the table is too wide, the column with the highest `rank` is dropped first."""
 
     title: str
@@ -27,16 +27,16 @@ class Column:
 
 
 COLUMNS = (
-    Column("worker", lambda w: w.name, 0, left=True),
-    Column("step", lambda w: f"{w.step}/{w.total_steps}" if w.total_steps else str(w.step), 1),
-    Column("loss", lambda w: formatting.losses([w]), 2, empty=lambda w: not formatting.losses([w])),
-    Column("step time", lambda w: formatting.duration(w.step_seconds), 3),
-    Column("gradient latency", lambda w: formatting.duration(w.latency_seconds), 6),
-    Column("lag", lambda w: formatting.duration(w.lag_seconds), 4, empty=lambda w: w.lag_seconds is None),
-    Column("staleness", lambda w: formatting.number(w.staleness, 1), 7, empty=lambda w: not w.staleness),
-    Column("rejected", lambda w: str(w.rejected), 8, empty=lambda w: not w.rejected),
-    Column("phases of a step", lambda w: bar(w.phases), 5, left=True, empty=lambda w: not w.phases),
-    Column("note", formatting.note, 0, left=True, empty=lambda w: not formatting.note(w)),
+    TableColumn("worker", lambda w: w.name, 0, left=True),
+    TableColumn("step", lambda w: f"{w.step}/{w.total_steps}" if w.total_steps else str(w.step), 1),
+    TableColumn("loss", lambda w: formatting.losses([w]), 2, empty=lambda w: not formatting.losses([w])),
+    TableColumn("step time", lambda w: formatting.duration(w.step_seconds), 3),
+    TableColumn("gradient latency", lambda w: formatting.duration(w.latency_seconds), 6),
+    TableColumn("lag", lambda w: formatting.duration(w.lag_seconds), 4, empty=lambda w: w.lag_seconds is None),
+    TableColumn("staleness", lambda w: formatting.number(w.staleness, 1), 7, empty=lambda w: not w.staleness),
+    TableColumn("rejected", lambda w: str(w.rejected), 8, empty=lambda w: not w.rejected),
+    TableColumn("phases of a step", lambda w: bar(w.phases), 5, left=True, empty=lambda w: not w.phases),
+    TableColumn("note", formatting.note, 0, left=True, empty=lambda w: not formatting.note(w)),
 )
 
 
@@ -75,7 +75,7 @@ def legend(workers: Sequence[WorkerStatus]) -> Text:
     return Text("  ").join(parts)
 
 
-def _table(columns: Sequence[Column], workers: Sequence[WorkerStatus], title: str) -> Table:
+def _table(columns: Sequence[TableColumn], workers: Sequence[WorkerStatus], title: str) -> Table:
     result = Table(title=Text(title) if title else None, title_justify="left", expand=False)
     for column in columns:
         result.add_column(column.title, justify="left" if column.left else "right", no_wrap=column.title != "note")

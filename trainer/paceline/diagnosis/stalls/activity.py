@@ -46,7 +46,7 @@ class _Counters(NamedTuple):
     of_others: Mapping[Path, float]  # The CPU seconds of its threads, and of the local servers that it is connected to.
 
 
-class Activity:
+class WorkDetector:
     """A detector of work in a process, its descendants and its local servers, over windows of at most `seconds`.
 
     The process is this one unless `pid` is given. Another one's connections and servers are not seen.

@@ -23,7 +23,7 @@ class IdleReport:
     """
 
     seconds: bounds.Duration  # Since it last changed its phase or issued a collective.
-    still_seconds: bounds.Duration  # Since its training thread's stack last changed, or it last showed `Activity`.
+    still_seconds: bounds.Duration  # Since its training thread's stack last changed, or it last showed work.
     stacks: Stacks
     waiting: bool | None  # It waits for other processes. None means unknown.
     native: bool = False  # Its script uses torch.distributed itself, or its ring waits on a device.

@@ -13,7 +13,7 @@ from paceline.diagnosis.probe import forward_calls
 from paceline.diagnosis.probe.loader_samples import LoaderSamples
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.stalls import own_stacks, working_threads
-from paceline.diagnosis.stalls.activity import WINDOW_SECONDS, Activity
+from paceline.diagnosis.stalls.activity import WINDOW_SECONDS, WorkDetector
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.failures import stalls
 from paceline_core.failures.states import Traffic
@@ -37,7 +37,7 @@ class IdleWatch:
         self._frames: list[thread_stacks.Frame] = []
         self._evaluated = 0.0
         self._progressed = 0.0
-        self._activity = Activity(report_seconds)
+        self._activity = WorkDetector(report_seconds)
         self._activity_from = min(report_seconds / 2, WINDOW_SECONDS)  # Ordinary steps do not pay for it.
         self._moved = 0.0  # When the stack last changed, a model was evaluated, or there was activity.
 

@@ -4,7 +4,7 @@ import multiprocessing
 import threading
 import time
 
-from paceline.diagnosis.stalls.activity import Activity
+from paceline.diagnosis.stalls.activity import WorkDetector
 
 POLL_SECONDS = 1.0
 ENDING = "the script of %s has failed, but its %s kept the process alive and did nothing for %g s"
@@ -22,7 +22,7 @@ def wait_until_idle(seconds: float) -> list[str]:
 
     They get this time because they may still be saving. Return an empty list if they exit by themselves.
     """
-    activity = Activity(seconds / 2)
+    activity = WorkDetector(seconds / 2)
     worked = time.monotonic()
     while time.monotonic() < worked + seconds:
         time.sleep(POLL_SECONDS)

@@ -8,16 +8,16 @@ import torch
 import torch.distributed as dist
 
 from paceline.base._torch import device as devices
-from paceline.keep_progress.agreement import Group
+from paceline.keep_progress.agreement import RankGroup
 
 COLLECTIVE_FAILED = "a collective has failed on rank {rank}, after which its weights may be wrong"
 
 
-def current() -> Group:
+def current() -> RankGroup:
     """Return the script's default group, or a group of this process alone if it has none."""
     if not (dist.is_initialized() and dist.get_world_size() > 1):
-        return Group(dist.HashStore(), 0, 1)  # type: ignore[attr-defined]
-    return Group(dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size())
+        return RankGroup(dist.HashStore(), 0, 1)  # type: ignore[attr-defined]
+    return RankGroup(dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size())
 
 
 def check_collectives(device: torch.device) -> str:

@@ -23,7 +23,7 @@ from paceline.diagnosis.reports.story import timeline_recorder
 from paceline.diagnosis.reports.watch_page import WatchPage
 from paceline.diagnosis.telemetry import http_pages, metrics
 from paceline.launch.command.measured_job import MeasuredJob
-from paceline.launch.command.messages import RanksMessage, RecordFile, Verdict
+from paceline.launch.command.messages import JobVerdict, RanksMessage, RecordFile
 from paceline.training.control.acceptor import Acceptor
 from paceline_core.diagnosis import evidence
 from paceline_core.errors import ProtocolError
@@ -151,7 +151,7 @@ class CommandCoordinator:
             raise ProtocolError("bad_payload", f"worker-{pod} has left without the end of its command")
         with self._lock:  # The reply is sent before the main thread can see the last end, and close the connection.
             self._job.add_end(pod, end)
-            channel.reply(FrameKind.VALUE, Verdict(self._job.explanation(), self._job.order.has_hung))
+            channel.reply(FrameKind.VALUE, JobVerdict(self._job.explanation(), self._job.order.has_hung))
 
     def _record_file(self, name: str) -> RecordFile:
         """Return one of the files that a worker's pod stores in the record, because this pod may lack the storage."""

@@ -13,7 +13,7 @@ from paceline.diagnosis.observe import exception_notes, rank_logs
 from paceline.diagnosis.observe.rank_logs import DumpTarget, Record
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.stalls import own_stacks, working_threads
-from paceline.diagnosis.stalls.activity import Activity
+from paceline.diagnosis.stalls.activity import WorkDetector
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.stacks import Stacks
 from paceline.launch.processes import tree
@@ -26,7 +26,7 @@ DUMP_BYTES = 1 << 20
 class _Rank:
     heard: float
     process: DumpTarget
-    activity: Activity
+    activity: WorkDetector
     worked: float  # When it was last heard, or showed activity.
     stacks: Stacks | None = None  # None until it has been asked for them.
     step: int | None = None  # According to its note, when it was asked.
@@ -55,7 +55,7 @@ class FrozenRanks:
         if record.is_last:
             self._ranks.pop(rank, None)
         elif record.process is not None:
-            self._ranks[rank] = _Rank(now, record.process, Activity(self._seconds / 4, record.process.pid), now)
+            self._ranks[rank] = _Rank(now, record.process, WorkDetector(self._seconds / 4, record.process.pid), now)
 
     def reports(self, now: float) -> dict[int, IdleReport]:
         """Return a report for each frozen rank. The report of a stopped process has no stacks."""

@@ -26,7 +26,7 @@ from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.tracker import StallTracker
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline.launch.command.messages import Group, RankRecord, Verdict
+from paceline.launch.command.messages import Group, JobVerdict, RankRecord
 from paceline_core.diagnosis.evidence import Evidence
 from paceline_core.diagnosis.ledger import Ledger, Stage, account
 from paceline_core.diagnosis.time_spent import TimeSpent
@@ -51,7 +51,7 @@ class MeasuredJob:
         self.timeline = timeline_recorder.of_process(launch)  # Of all starts of the ranks.
         self.commands: dict[str, CommandEnd] = {}  # By the pod's ordinal, which is its name as an observer.
         self.connections = Counter[int]()  # The open ones, by pod.
-        self.order = Verdict()  # For the pods whose commands still run.
+        self.order = JobVerdict()  # For the pods whose commands still run.
         self.earlier_losses = LossCurves()  # Of the starts before that of `statistics`.
         self._launch = launch
         self._metrics = instruments
@@ -152,7 +152,7 @@ class MeasuredJob:
         self.statistics.measured.end()
         self.timeline.save(self.has_own_steps, is_final=True)
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> JobVerdict:
         """Return the reply to a pod whose command is running."""
         progress = self.statistics.measured.progress()
         return structs.replace(self.order, first_step=progress.first_step if progress else None)
@@ -212,7 +212,7 @@ class MeasuredJob:
         steps = [step for step in job.hang.steps.values() if step is not None]
         found = job.hang.explanation
         step = min(steps, default=0) if found.step is None else found.step
-        self.order = Verdict(replace(found, message=ending, step=step), has_hung=True)
+        self.order = JobVerdict(replace(found, message=ending, step=step), has_hung=True)
 
     def _waiting_to_start(self, starting: Sequence[StartRecord]) -> dict[int, IdleReport]:
         """Return the idle reports of the ranks that are not training yet, by rank.

@@ -48,7 +48,7 @@ class RecordFile(Message, frozen=True):
     text: str = ""
 
 
-class Verdict(Message, frozen=True):
+class JobVerdict(Message, frozen=True):
     """The coordinator's reply to a pod: why the job has failed, if that is known, and whether it hangs."""
 
     explanation: Explanation | None = None

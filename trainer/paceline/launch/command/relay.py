@@ -38,7 +38,7 @@ from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
 from paceline.launch.command.frozen_ranks import FrozenRanks
-from paceline.launch.command.messages import MAX_STARTING, Group, RankRecord, RanksMessage, Verdict
+from paceline.launch.command.messages import MAX_STARTING, Group, JobVerdict, RankRecord, RanksMessage
 from paceline.launch.command.pod_logs import PodLogs
 from paceline.launch.command.record_files import RecordFiles
 from paceline.launch.processes import tree
@@ -64,7 +64,7 @@ class Relay:
 
     def __init__(self, launch: ProcessSettings, settings: Settings, probe_file: Path) -> None:
         self.ends: dict[int, ProcessEnd | None] = {}  # Of the latest group's ranks, according to their logs.
-        self.order = Verdict()  # The coordinator's latest, while the command runs.
+        self.order = JobVerdict()  # The coordinator's latest, while the command runs.
         self._launch = launch
         self._settings = settings
         self._frozen: FrozenRanks | None = None
@@ -87,7 +87,7 @@ class Relay:
         self._early_until = 0.0
         self._end: CommandEnd | None = None
         self._has_ended = threading.Event()
-        self._verdict: Verdict | None = None
+        self._verdict: JobVerdict | None = None
         self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
 
     @property
@@ -104,7 +104,7 @@ class Relay:
         """Start serving and relaying."""
         start_without_signals(self._thread)
 
-    def finish(self, end: CommandEnd, seconds: float) -> Verdict:
+    def finish(self, end: CommandEnd, seconds: float) -> JobVerdict:
         """Send the remaining records and the command's exit to the coordinator, and return its last verdict.
 
         This waits for at most `seconds`.
@@ -114,7 +114,7 @@ class Relay:
         self._thread.join(seconds)
         if self._problem and not self._has_sent_problem:
             _warn(self._problem)
-        return self.order if self.order.has_hung else self._verdict or Verdict()
+        return self.order if self.order.has_hung else self._verdict or JobVerdict()
 
     def _run(self) -> None:
         try:
@@ -222,13 +222,13 @@ class Relay:
             needs_first_step = self._exported is not None and self._exported.first_step is None
             if end is None and (self._launch.stall_timeout or needs_first_step) and not self.order.has_hung:
                 self._channel.send_json(report, RanksMessage(wants_verdict=True))
-                self.order = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)
+                self.order = self._channel.message(self._channel.expect(FrameKind.VALUE), JobVerdict)
                 if self._exported is not None and needs_first_step:
                     self._exported.first_step = self.order.first_step
             self._record_files.fetch(self._channel, is_final=end is not None)
             if end is not None:
                 self._channel.send_json(control_link.header(self._launch, FrameKind.LEAVE), RanksMessage(end=end))
-                self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), Verdict)
+                self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), JobVerdict)
                 self._close()
         except (PacelineError, EOFError):
             self._close()

@@ -54,7 +54,7 @@ def main(command: Sequence[str]) -> int:
         problem = "the command runs without being measured, because it has no temporary folder; set TMPDIR to one"
         problem += f"; {stalls.CANNOT_APPLY}" if launch.stall_timeout else ""
         standard_streams.say(script_warnings.PREFIX + problem)
-        return Command(command, environment).wait()
+        return RunningCommand(command, environment).wait()
     try:
         return _run_measured(command, environment, launch, folder)
     finally:
@@ -80,7 +80,7 @@ def _run_measured(words: Sequence[str], environment: dict[str, str], launch: Pro
         hostfile.write(launch, environment, hosts := folder / "hostfile")
         variables[hostfile.VARIABLE] = str(hosts)
         words = hostfile.with_path(words, hosts)
-    command = Command(words, startup.for_measuring(environment | variables))
+    command = RunningCommand(words, startup.for_measuring(environment | variables))
     # These imports take as long as all others, so the command starts before them.
     from paceline.diagnosis.observe import ends
     from paceline.diagnosis.probe import failure
@@ -107,7 +107,7 @@ def _run_measured(words: Sequence[str], environment: dict[str, str], launch: Pro
     return code
 
 
-class Command:
+class RunningCommand:
     """The command's processes, which start at once. `interrupt` is this process's first SIGTERM or SIGINT, or 0."""
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:

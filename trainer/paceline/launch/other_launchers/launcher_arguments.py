@@ -39,7 +39,7 @@ USE_CPU = "ACCELERATE_USE_CPU"
 
 
 @dataclass(frozen=True)
-class Script:
+class RankCommand:
     """The command that a launcher would run for each rank, and the warnings about the launcher's flags."""
 
     command: list[str]
@@ -47,7 +47,7 @@ class Script:
     warnings: list[str] = field(default_factory=list)
 
 
-def of_torchrun(arguments: Sequence[str], launch: ProcessSettings, is_legacy: bool = False) -> Script:
+def of_torchrun(arguments: Sequence[str], launch: ProcessSettings, is_legacy: bool = False) -> RankCommand:
     """Parse the arguments of torchrun, and return the command that it would run for this rank.
 
     With `is_legacy`, they are the arguments of torch.distributed.launch. Raises UsageError.
@@ -70,10 +70,10 @@ def of_torchrun(arguments: Sequence[str], launch: ProcessSettings, is_legacy: bo
     if launch.spec.ring:  # Libraries recognize torchrun by this, and then start no processes of their own.
         environment["TORCHELASTIC_RUN_ID"] = launch.training_id
     local_rank = [] if flags.use_env else [f"--local-rank={environment['LOCAL_RANK']}"]
-    return Script([*_program(flags), *local_rank, *flags.training_script_args], environment, warnings)
+    return RankCommand([*_program(flags), *local_rank, *flags.training_script_args], environment, warnings)
 
 
-def of_accelerate(arguments: Sequence[str], launch: ProcessSettings) -> Script:
+def of_accelerate(arguments: Sequence[str], launch: ProcessSettings) -> RankCommand:
     """Parse the arguments of `accelerate launch`, and return the command that it would run for this rank.
 
     The command's environment holds Accelerate's settings. Raises UsageError.
@@ -110,7 +110,7 @@ def of_accelerate(arguments: Sequence[str], launch: ProcessSettings) -> Script:
         environment = utilities.prepare_simple_launcher_cmd_env(flags)[1]
     kept = KEPT if flags.cpu or getattr(flags, "use_cpu", False) else (*KEPT, USE_CPU)
     environment = {name: value for name, value in environment.items() if name not in kept}
-    return Script([*_program(flags), *flags.training_script_args], os.environ | environment | layout, warnings)
+    return RankCommand([*_program(flags), *flags.training_script_args], os.environ | environment | layout, warnings)
 
 
 def check_counts(nodes: str | None, per_node: str | None, spec: TrainingSpec) -> None:

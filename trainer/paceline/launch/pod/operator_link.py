@@ -19,7 +19,7 @@ from pathlib import Path
 from paceline.base.transport import listening, silent_peers
 from paceline.launch.processes.signals import start_without_signals
 from paceline_core.lifecycle import in_place
-from paceline_core.lifecycle.in_place import Action, Exit, Order, ProbeResult, RecordState, Report
+from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, ProbeResult, RecordState, Report
 from paceline_core.lifecycle.launch import PREFIX
 from paceline_core.lifecycle.timeouts import Timeouts
 
@@ -73,13 +73,13 @@ class OperatorLink:
     def order_to_stop(self) -> Order | None:
         """Return the most urgent order to stop the running processes, or None. A signal handler may call this."""
         attempt = self._report.attempt
-        stops = (order for order in self._orders() if order.action is Action.STOP and order.attempt == attempt)
+        stops = (order for order in self._orders() if order.action is OrderAction.STOP and order.attempt == attempt)
         return min(stops, key=lambda order: order.grace, default=None)
 
     def await_first_start(self, is_terminating: Callable[[], bool]) -> Order | None:
         """Return the order that starts the pod's first attempt, or None if a standby pod is not needed after all."""
         if self._folder is None:
-            return Order(action=Action.START, attempt=self._report.attempt)
+            return Order(action=OrderAction.START, attempt=self._report.attempt)
         return self._await_start(self._report.attempt, lambda: not (is_terminating() or self._is_over))
 
     def may_restart(self) -> bool:
@@ -131,7 +131,7 @@ class OperatorLink:
         while may_come():
             self._has_news.clear()
             for order in self._orders():
-                if order.action is Action.START and order.attempt >= first_attempt:
+                if order.action is OrderAction.START and order.attempt >= first_attempt:
                     self._publish(attempt=order.attempt, exit=None, results="", results_details="")
                     return order
             self._has_news.wait(POLL_SECONDS)
@@ -297,7 +297,7 @@ def _accepted(listener: socket.socket) -> socket.socket:
     return connection
 
 
-def _send_line(link: socket.socket, message: in_place.Message) -> None:
+def _send_line(link: socket.socket, message: in_place.LinkMessage) -> None:
     try:
         link.sendall(message.to_text().encode() + b"\n")
     except OSError:

@@ -42,7 +42,7 @@ from paceline.launch.processes import shutdown
 from paceline.launch.processes.signals import FORWARDED, STOP_SIGNALS, cannot_run
 from paceline.launch.results import pod_results, working_directory
 from paceline.launch.results.pod_results import PodResults, StoredResults
-from paceline.launch.results.result_files import State
+from paceline.launch.results.result_files import PodState
 from paceline.launch.results.unfinished_files import TICK_NANOSECONDS
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
@@ -67,7 +67,7 @@ class AttemptEnd:
     """The end of a pod's processes in one attempt."""
 
     code: int
-    state: State = State.FAILED
+    state: PodState = PodState.FAILED
     is_kept: bool = False  # The operator has been told, and the pod waits for its decision.
     was_killed: bool = False  # A signal ended them, possibly in the middle of a write.
 
@@ -135,7 +135,7 @@ class Supervisor:
         _return_freed_buffers()
         for number in FORWARDED:
             signal.signal(number, self._forward)
-        ended = self._run_attempt() if self._await_first_start() else AttemptEnd(TERMINATED, State.STOPPED)
+        ended = self._run_attempt() if self._await_first_start() else AttemptEnd(TERMINATED, PodState.STOPPED)
         while ended.is_kept and self._await_restart():
             ended = self._run_attempt()
         was_kept = ended.is_kept and in_place.KEEPS_FAILED in self._environment  # Its time is over.
@@ -251,10 +251,10 @@ class Supervisor:
     def _describe(self, code: int, was_terminated: bool, is_kept: bool) -> AttemptEnd:
         is_worker = self._environment.get(PREFIX + "ROLE") == Role.WORKER
         if not (was_terminated and (code or is_worker)):
-            return AttemptEnd(code, State.FAILED if code else State.SUCCEEDED, is_kept, code > 128)
+            return AttemptEnd(code, PodState.FAILED if code else PodState.SUCCEEDED, is_kept, code > 128)
         # Some scripts exit with 0 when they are interrupted, and the pod must not look as if it had succeeded.
         must_fail = self._processes.was_ordered or isinstance(self._results, StoredResults)
-        return AttemptEnd(code or (TERMINATED if must_fail else 0), State.STOPPED, is_kept, code > 128)
+        return AttemptEnd(code or (TERMINATED if must_fail else 0), PodState.STOPPED, is_kept, code > 128)
 
     def _watch_checkpoints(self, fences: FenceWatch) -> None:
         """Start watching the fence of the checkpoints, before any process looks for one. Raises Superseded."""
@@ -316,9 +316,9 @@ class Supervisor:
         def is_interrupted() -> bool:
             return self._is_terminating or bool(link and not link.is_released and link.order_to_stop() is not None)
 
-        if ended.state is not State.SUCCEEDED and is_interrupted():
+        if ended.state is not PodState.SUCCEEDED and is_interrupted():
             return
-        is_final = ended.state is State.SUCCEEDED or bool(link and link.is_released)
+        is_final = ended.state is PodState.SUCCEEDED or bool(link and link.is_released)
         self._report_results(Outcome.TRANSFERRING)
         seconds = HOLD_SECONDS if is_final else BRIEF_HOLD_SECONDS
         self._report_results(results.hold(ended.state, seconds, is_interrupted))

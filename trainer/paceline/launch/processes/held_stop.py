@@ -12,24 +12,24 @@ from contextlib import suppress
 from typing import Self
 
 from paceline.base.terminal import script_warnings, standard_streams
-from paceline.keep_progress.stop_folder import PEER_FAILED, VARIABLE, Settings, Stage, StopFolder
+from paceline.keep_progress.stop_folder import PEER_FAILED, VARIABLE, StopFolder, StopSettings, StopStage
 from paceline.launch.processes import tree
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.manifest import results_policy
 
 AGREEMENT_SHARE = 0.5  # Of the grace period.
 ANSWER_SECONDS = 2.0  # After their deadline, the ranks have this long to say why they have missed it.
-DONE = (Stage.SAVED, Stage.SIGNALED)
+DONE = (StopStage.SAVED, StopStage.SIGNALED)
 NO_FOLDER = "runPolicy.keepProgress cannot apply, because there is no temporary folder; set TMPDIR to one"
 NOT_TRAINING = "no rank here is in a training loop whose progress can be kept"
 NO_ANSWER = "the ranks have not answered"
 
 
-def prepare(launch: ProcessSettings, parents: Iterable[str]) -> Settings | None:
+def prepare(launch: ProcessSettings, parents: Iterable[str]) -> StopSettings | None:
     """Create a worker's folder in the first of `parents` that allows it, and return the settings for its ranks."""
     for parent in parents:
         with suppress(OSError):
-            return Settings(
+            return StopSettings(
                 tempfile.mkdtemp(prefix="paceline-stop-", dir=parent),
                 launch.run_id or launch.training_id,
                 launch.training_id,
@@ -44,7 +44,7 @@ def prepare(launch: ProcessSettings, parents: Iterable[str]) -> Settings | None:
 class HeldStop:
     """The view of one worker's ranks that the process has which signals them."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: StopSettings) -> None:
         self._folder = StopFolder(settings.folder)
         self._seconds = settings.agreement_seconds
         self._deadline: float | None = None
@@ -53,7 +53,7 @@ class HeldStop:
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> Self | None:
         """Return the instance for the worker with this environment, or None if it keeps no progress."""
-        return cls(Settings.from_environment(environment)) if VARIABLE in environment else None
+        return cls(StopSettings.from_environment(environment)) if VARIABLE in environment else None
 
     def cancel(self) -> None:
         """Let the signal pass at once, and let no save begin, because a process has failed."""
@@ -61,11 +61,11 @@ class HeldStop:
 
     def is_agreed(self) -> bool:
         """Return True once the ranks stop at an agreed step, which another pod may have asked for."""
-        return any(each.stage in (Stage.SAVING, *DONE) for each in self._folder.ranks())
+        return any(each.stage in (StopStage.SAVING, *DONE) for each in self._folder.ranks())
 
     def is_signaled(self) -> bool:
         """Return True once the script's own handler has got the signal."""
-        return any(each.stage is Stage.SIGNALED for each in self._folder.ranks())
+        return any(each.stage is StopStage.SIGNALED for each in self._folder.ranks())
 
     def end_agents(self) -> None:
         """Kill a torchrun whose ranks have saved.
@@ -94,11 +94,11 @@ class HeldStop:
         running = [each for each in ranks if tree.is_running(each.pid)]
         stages = {each.stage for each in running}
         has_ended_well = any(each.stage in DONE for each in ranks)
-        if reason := next((each.reason for each in running if each.stage is Stage.GAVE_UP), ""):
+        if reason := next((each.reason for each in running if each.stage is StopStage.GAVE_UP), ""):
             return reason
-        if stages <= {Stage.SAVED}:
+        if stages <= {StopStage.SAVED}:
             return "" if has_ended_well else NOT_TRAINING
         if self._folder.is_canceled():
             return PEER_FAILED
-        is_late = stages == {Stage.TRAINING} and time.monotonic() > deadline + ANSWER_SECONDS
+        is_late = stages == {StopStage.TRAINING} and time.monotonic() > deadline + ANSWER_SECONDS
         return NO_ANSWER if is_late else None

@@ -33,7 +33,7 @@ from paceline_core.bounds import Count
 from paceline_core.diagnosis import evidence
 from paceline_core.story.description import Description
 from paceline_core.story.events import Events
-from paceline_core.story.summary import Summary
+from paceline_core.story.summary import RunSummary
 from paceline_core.story.timeline import Timeline
 
 LATEST = "latest"
@@ -107,7 +107,7 @@ class StoredSummary(Struct, frozen=True):
     namespace: str
     pods: Count
     has_ended: bool  # The witness's own processes have.
-    summary: Summary
+    summary: RunSummary
 
 
 class BlockHeader(Struct, frozen=True):

@@ -19,7 +19,7 @@ ROOM_BYTES = 3 << 20  # A piece leaves this much for its state and for one more 
 CURSOR_UP = b"\x1b[A"  # A nested progress bar ends each redrawn line with it.
 
 
-class Block(NamedTuple):
+class LogBlock(NamedTuple):
     """Consecutive lines, compressed together with their header."""
 
     data: bytes
@@ -33,7 +33,7 @@ class LogBuffer:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # Guards the rest.
-        self._blocks = deque[Block]()
+        self._blocks = deque[LogBlock]()
         self._compressed_bytes = 0
         self._compressed_text_bytes = 0
         self._text = bytearray()  # The lines of the next block.
@@ -67,7 +67,7 @@ class LogBuffer:
         """Return True if waiting for more lines would not make the next piece larger."""
         return _is_full(self._compressed_bytes, self._compressed_text_bytes)
 
-    def take(self) -> list[Block]:
+    def take(self) -> list[LogBlock]:
         """Remove and return the oldest blocks, as many as fit in one piece."""
         with self._lock:
             self._compress()
@@ -90,7 +90,7 @@ class LogBuffer:
         if not self._text:
             return
         header = msgspec.json.encode(BlockHeader(self._first_line)) + b"\n"
-        block = Block(gzip.compress(header + self._text, compresslevel=1), self._lines, len(self._text), self._time)
+        block = LogBlock(gzip.compress(header + self._text, compresslevel=1), self._lines, len(self._text), self._time)
         self._blocks.append(block)
         self._compressed_bytes += len(block.data)
         self._compressed_text_bytes += block.text_bytes
@@ -100,7 +100,7 @@ class LogBuffer:
         while self._compressed_bytes > MEMORY_BYTES:
             self._remove(len(self._blocks) // 2)
 
-    def _remove(self, index: int) -> Block:
+    def _remove(self, index: int) -> LogBlock:
         block = self._blocks[index]
         del self._blocks[index]
         self._compressed_bytes -= len(block.data)

@@ -20,7 +20,7 @@ from paceline.launch.record.record_folders import RecordFolder
 from paceline.launch.record.stored_record import StoredRecord
 from paceline_core.errors import PacelineError, SpecError, StoreUnreachable
 from paceline_core.manifest.record_policy import FOLDER, WITNESSES
-from paceline_core.story.summary import Summary
+from paceline_core.story.summary import RunSummary
 
 SUMMARY_BYTES = 16 << 10
 
@@ -32,7 +32,7 @@ class StoredRun(Struct, frozen=True):
     uid: str
     folder: str  # Its record's, relative to the location.
     namespace: str = ""
-    summary: Summary | None = None
+    summary: RunSummary | None = None
     problem: str = ""
 
 
@@ -54,7 +54,7 @@ def listed(location: str, has_namespaces: bool) -> list[StoredRun]:
     return list(daemon_threads.map_ahead(read, folders, record_folders.REQUESTS))
 
 
-def _of_summary(folder: RecordFolder) -> tuple[str, Summary] | None:
+def _of_summary(folder: RecordFolder) -> tuple[str, RunSummary] | None:
     """Return the namespace and the figures, or None if no summary settles them."""
     witnesses = [writer for writer in folder.summarizers if writer.pod in WITNESSES]
     if not witnesses:
@@ -77,6 +77,6 @@ def _of_summary(folder: RecordFolder) -> tuple[str, Summary] | None:
     return stored.namespace, replace(stored.summary, result=saved_reports.outcome_of(ends, stored.pods))
 
 
-def _of_pieces(folder: RecordFolder) -> tuple[str, Summary]:
+def _of_pieces(folder: RecordFolder) -> tuple[str, RunSummary]:
     files = report_files.read(folder.url)
     return saved_reports.description_in(files).namespace, saved_reports.summary_of(files)

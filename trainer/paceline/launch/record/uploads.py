@@ -20,7 +20,7 @@ from paceline_core.errors import StoreRefused, StoreUnreachable
 TRIM_PIECES = 8  # Pieces beyond the limit are removed this many at a time, in one request.
 
 
-class Piece(NamedTuple):
+class PendingPiece(NamedTuple):
     """A piece that is ready for its upload."""
 
     path: str
@@ -42,7 +42,7 @@ class Uploads:
         self._location = location
         self._limit = limit
         self._number = 0
-        self._pending: Piece | None = None
+        self._pending: PendingPiece | None = None
         self._stored_state: State | None = None
         self._beginning_bytes = 0  # Of the first pieces, which are always kept.
         self._later = deque[tuple[str, int]]()  # The other pieces, with their bytes before compression.
@@ -71,7 +71,7 @@ class Uploads:
             path = self.writer.piece(self._number, sum(block.lines for block in blocks), now)
             data = gzip.compress(msgspec.json.encode(state) + b"\n") + b"".join(block.data for block in blocks)
             text_bytes = sum(block.text_bytes for block in blocks)
-            self._pending = Piece(path, data, text_bytes, blocks[0].time if blocks else now, state)
+            self._pending = PendingPiece(path, data, text_bytes, blocks[0].time if blocks else now, state)
         # An upload that has timed out may have arrived, so a retry sends the same bytes to the same path.
         piece = self._pending
         self._store.write(piece.path, piece.data)
@@ -113,7 +113,7 @@ class Uploads:
             if store.size(name) is None:
                 raise  # Otherwise the credentials may only add files, and a reader finds the rest in the pieces.
 
-    def _note_stored(self, piece: Piece) -> None:
+    def _note_stored(self, piece: PendingPiece) -> None:
         if not piece.text_bytes:
             return
         if self._beginning_bytes < self._limit // 2:

@@ -17,7 +17,7 @@ from paceline.base.storage import PIECE, remove_file
 from paceline.base.terminal.text import size_text
 from paceline.launch.results import restorable_files
 from paceline.launch.results.pod_archive import BATCH_FILES, THREADS, PodArchive
-from paceline.launch.results.pod_messages import USE_SHARED_DIR, Progress, warn_about
+from paceline.launch.results.pod_messages import USE_SHARED_DIR, TransferLog, warn_about
 from paceline.launch.results.result_files import Listed, ResultFile
 from paceline.launch.results.working_directory import WorkingDirectory, may_leave_the_pod, version
 from paceline_core.errors import ResultsNotSaved
@@ -80,7 +80,7 @@ class FileSync:
             elif file.kind != "deleted" and not self._directory.excludes(name):
                 missing[name] = file.size
         self._check_room(missing, present)
-        progress = Progress("restoring the working directory", missing)
+        progress = TransferLog("restoring the working directory", missing)
         for_each(lambda name: self._fetch(archive, *merged[name], progress), list(missing), missing)
         date_folders(self.root, self.copies if missing else {})
         # Another pod may have replaced its own file meanwhile.
@@ -153,7 +153,7 @@ class FileSync:
             problem = f"restoring the files of all pods needs {size_text(needed)}, but the disk has {size_text(free)}"
             raise ResultsNotSaved(f"{problem}; {USE_SHARED_DIR}, or leave some out with --exclude-results")
 
-    def _fetch(self, archive: PodArchive, pod: str, file: ResultFile, progress: Progress) -> None:
+    def _fetch(self, archive: PodArchive, pod: str, file: ResultFile, progress: TransferLog) -> None:
         self._forget(file.name)
         # Besides a missing file, these mean that one pod's file has the name of another's folder.
         with suppress(FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError):
@@ -166,7 +166,7 @@ class FileSync:
         self.copies.pop(name, None)
 
 
-def write(pieces: Iterator[bytes], file: ResultFile, root: Path, progress: Progress) -> None:
+def write(pieces: Iterator[bytes], file: ResultFile, root: Path, progress: TransferLog) -> None:
     """Write a stored file or link into a folder. Raises FileNotFoundError if it is missing or damaged."""
     path = root / file.name
     path.parent.mkdir(parents=True, exist_ok=True)

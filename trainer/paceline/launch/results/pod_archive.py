@@ -16,7 +16,7 @@ from paceline.base.storage.fence import Fence
 from paceline.launch.results import restorable_files, result_files
 from paceline.launch.results.file_history import FileHistory, Pass
 from paceline.launch.results.pod_messages import warn_about
-from paceline.launch.results.result_files import EARLIER, ROUNDS, Index, Listed, ResultFile, State
+from paceline.launch.results.result_files import EARLIER, ROUNDS, Index, Listed, PodState, ResultFile
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 
 THREADS = 8  # For small files, whose transfers mostly wait.
@@ -76,7 +76,7 @@ class PodArchive:
     def begin(self) -> None:
         """Write an index in the state RUNNING, and delete uploads that an earlier pod never added to its index."""
         self._paths = set(self._store.walk(self._folder))
-        self.commit(State.RUNNING)
+        self.commit(PodState.RUNNING)
 
     def pieces(self, pod: str, file: ResultFile) -> Iterator[bytes]:
         """Yield the contents of any pod's stored file in chunks.
@@ -126,7 +126,7 @@ class PodArchive:
         finished = {owner: newest for newest, owner in rounds}
         return min(finished.get(other, 0) for other in self.index.pods[: self.index.workers] if other != pod)
 
-    def commit(self, state: State, unfinished: Collection[str] | None = None) -> None:
+    def commit(self, state: PodState, unfinished: Collection[str] | None = None) -> None:
         """Write the index, and then delete the stored files that are no longer needed.
 
         `unfinished` names the folders that are not completely uploaded yet. None keeps the previous list.
@@ -137,7 +137,7 @@ class PodArchive:
         files = tuple(file for file in (*history.files.values(), *self.weights.values()) if file.has_contents)
         others = tuple(file for file in history.files.values() if not file.has_contents)
         recent = tuple(tuple(each.changes) for each in history.passes if each.changes)
-        is_settled = state is State.SUCCEEDED and not any(file.stored_as or file.uid for file in files)
+        is_settled = state is PodState.SUCCEEDED and not any(file.stored_as or file.uid for file in files)
         self.index = replace(
             self.index,
             format=1 if is_settled else 2,
@@ -173,7 +173,7 @@ class PodArchive:
         wanted = {f"files/{name}" for name, file in history.files.items() if file.stored_as or file.uid}
         in_the_way = {file.own_path: file for file in history.versions() if not file.uid and file.own_path in wanted}
         history.relocate({path: self._moved(file, _version_path()).own_path for path, file in in_the_way.items()})
-        self.commit(State.SUCCEEDED)
+        self.commit(PodState.SUCCEEDED)
         if self.index.format == 1:
             return
         for listed in (history.files, self.weights):
@@ -182,7 +182,7 @@ class PodArchive:
                 # A large file may have to pass through this process, which buffers several of its parts.
                 with ThreadPoolExecutor(1 if any(file.size > storage.PIECE for file in batch) else THREADS) as threads:
                     listed.update((file.name, file) for file in threads.map(self._moved, batch))
-        self.commit(State.SUCCEEDED)
+        self.commit(PodState.SUCCEEDED)
 
     def _moved(self, file: ResultFile, path: str = "") -> ResultFile:
         """Copy a stored file to `path`, or by default to its usual path, and return the updated entry."""
@@ -220,7 +220,7 @@ class PodArchive:
             f"the last save was not stored whole, so these files are set aside in {EARLIER}{index.attempt}-incomplete"
         )
         warn_about(text, [file.name for file in undone])
-        was_lost = index.state is State.RUNNING and self._launch.role is Role.WORKER
+        was_lost = index.state is PodState.RUNNING and self._launch.role is Role.WORKER
         if was_lost:
             history.keep_replaced(islice(chain.from_iterable(index.recent), cut))
         if index.training_id == self._launch.training_id:

@@ -12,7 +12,7 @@ NAMES_SHOWN = 5
 PROGRESS_SECONDS = 15.0
 
 
-class Progress:
+class TransferLog:
     """A progress log for the transfer of files with these sizes.
 
     With `is_announced`, the start is logged too. Otherwise only a slow transfer prints anything.

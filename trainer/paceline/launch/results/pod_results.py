@@ -19,8 +19,8 @@ from paceline.launch.results.captured_files import Captured
 from paceline.launch.results.file_sync import FileSync
 from paceline.launch.results.held_files import POLL_SECONDS, HeldFiles, Source
 from paceline.launch.results.pod_archive import PodArchive, empty_index
-from paceline.launch.results.pod_messages import Progress, warn
-from paceline.launch.results.result_files import Kind, State
+from paceline.launch.results.pod_messages import TransferLog, warn
+from paceline.launch.results.result_files import Kind, PodState
 from paceline.launch.results.unfinished_files import OpenFiles
 from paceline.launch.results.upload_pass import UploadPass
 from paceline.launch.results.working_directory import WorkingDirectory, version
@@ -61,7 +61,7 @@ class PodResults:
             (self._scratch / note).unlink(missing_ok=True)
         return {}
 
-    def hold(self, state: State, seconds: float, is_interrupted: Callable[[], bool]) -> Outcome:
+    def hold(self, state: PodState, seconds: float, is_interrupted: Callable[[], bool]) -> Outcome:
         """Wait up to `seconds` for a client to fetch the results."""
         try:
             sources, is_all = self._held.fitting(self._unsaved())
@@ -169,7 +169,7 @@ class StoredResults(PodResults):
         raised.
         """
         try:
-            is_complete = self._pass(State.RUNNING).run(most_bytes)
+            is_complete = self._pass(PodState.RUNNING).run(most_bytes)
             self._mark_latest()
             self._advise()
         except Exception as error:  # The last pass raises it again if it lasts.
@@ -197,7 +197,7 @@ class StoredResults(PodResults):
             say(f"\npaceline: {self._launch.name} {text}")
         self._reported = text
 
-    def save(self, state: State, was_killed: bool = False, message: str = "") -> Outcome:
+    def save(self, state: PodState, was_killed: bool = False, message: str = "") -> Outcome:
         """Upload the remaining results after all of the pod's processes have exited.
 
         `message` is their termination message. Raises ResultsNotSaved.
@@ -205,7 +205,7 @@ class StoredResults(PodResults):
         if self._background is not None:
             self._open_files.end(was_killed)
             self._background.close()
-        if state is State.FAILED and (sync := self._sync):
+        if state is PodState.FAILED and (sync := self._sync):
             self._archive.index = refused_files.after_failure(
                 self._archive.index, message, sync.restored, str(sync.root)
             )
@@ -217,7 +217,7 @@ class StoredResults(PodResults):
             self._held.withdraw()
         return Outcome.POSSIBLY_INCOMPLETE if self._archive.index.has_gap else Outcome.SAVED
 
-    def _store_with_retries(self, state: State) -> None:
+    def _store_with_retries(self, state: PodState) -> None:
         """Upload the remaining results, retrying until the timeout.
 
         During the retries, a client can fetch the files directly from the pod.
@@ -243,13 +243,13 @@ class StoredResults(PodResults):
             while time.monotonic() < retry_at and not self._is_terminating():
                 time.sleep(POLL_SECONDS)
 
-    def _offer(self, state: State) -> None:
+    def _offer(self, state: PodState) -> None:
         uploaded: list[Source] = [("files", name) for name in self._archive.history.files if self._sync]
         with suppress(OSError):
             self._held.offer(replace(self._archive.index, state=state), dict.fromkeys([*self._unsaved(), *uploaded]))
         self._on_change(Outcome.RETRYING, "")
 
-    def _store_rest(self, state: State) -> None:
+    def _store_rest(self, state: PodState) -> None:
         archive = self._archive
         self._store_weights()
         if self._sync is None:
@@ -258,13 +258,13 @@ class StoredResults(PodResults):
             self._pass(state).run()
         # A training that ended at its start must not hide the results of the one before it.
         if (
-            state is State.SUCCEEDED
+            state is PodState.SUCCEEDED
             or archive.history.files
             or checkpoint_step(self._launch)
             or self._has_shared_files()
         ):
             self._mark_latest()
-        if state is State.SUCCEEDED:
+        if state is PodState.SUCCEEDED:
             try:
                 archive.settle()
             except (PacelineError, OSError) as error:
@@ -275,7 +275,7 @@ class StoredResults(PodResults):
         statuses = {name: (self._weights_folder / name).stat() for name in self._new_weights()}
         stored = {(file.name, file.modified) for file in archive.weights.values()}
         sizes = {name: each.st_size for name, each in statuses.items() if (name, each.st_mtime_ns) not in stored}
-        progress = Progress("storing the final weights", sizes)
+        progress = TransferLog("storing the final weights", sizes)
         for name in sizes:
             archive.check_current()
             with closing(Captured.of((self._weights_folder / name).resolve())) as captured:
@@ -284,7 +284,7 @@ class StoredResults(PodResults):
                 raise OSError(f"{name} changed during its upload")
             archive.weights[name] = file
 
-    def _pass(self, state: State) -> UploadPass:
+    def _pass(self, state: PodState) -> UploadPass:
         assert self._sync is not None, "only a working directory has passes"
         return UploadPass(self._sync, self._archive, self._backlog, self._open_files, self._scratch, state)
 

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate, chain
 
-from paceline.launch.results.result_files import Change, Index, Listed, ResultFile, State
+from paceline.launch.results.result_files import Change, Index, Listed, PodState, ResultFile
 
 NEXT = "next"  # The training ID of an attempt that has not started.
 NUMBERED = re.compile(r"(.*?)(\d+)([^/\d]*)/")  # A folder of a series, such as output/checkpoint-500/.
@@ -47,7 +47,7 @@ def cuts(indexes: Mapping[str, Index], training_id: str = NEXT) -> dict[str, int
     latest = max((index.attempt for index in indexes.values()), default=0)
     last = {key(pod, index): index for pod, index in indexes.items() if index.attempt == latest}
     unfinished = {folder for index in last.values() for folder in index.unfinished}
-    if not unfinished and all(index.state is not State.RUNNING for index in last.values()):
+    if not unfinished and all(index.state is not PodState.RUNNING for index in last.values()):
         return decided
     parts = _expected_parts(last)
     while True:
@@ -142,7 +142,7 @@ def _expected_parts(indexes: Mapping[str, Index]) -> dict[str, dict[str, int]]:
         for name in {series(folder)[0] for folder in own if writers[folder] > 1}:
             sizes = [own[folder] for folder in sorted(own, key=series) if series(folder)[0] == name]
             previous = sizes[-2] if len(sizes) > 1 else sizes[0]
-            expected[name][pod] = previous if indexes[pod].state is State.RUNNING else 1
+            expected[name][pod] = previous if indexes[pod].state is PodState.RUNNING else 1
     return expected
 
 

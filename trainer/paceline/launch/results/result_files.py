@@ -47,7 +47,7 @@ Uid = Annotated[str, Meta(pattern=rf"^{UID.pattern}\Z")]
 T = TypeVar("T")
 
 
-class State(StrEnum):
+class PodState(StrEnum):
     """The state of a pod's script at the time when the pod's index was written."""
 
     RUNNING = "running"
@@ -56,7 +56,7 @@ class State(StrEnum):
     SUCCEEDED = "succeeded"
 
     @classmethod
-    def worst(cls, states: Iterable["State"]) -> "State":
+    def worst(cls, states: Iterable["PodState"]) -> "PodState":
         """Return the state of a training, given those of its pods. The least successful one decides."""
         return min(states, key=[cls.FAILED, cls.RUNNING, cls.STOPPED, cls.SUCCEEDED].index)
 
@@ -127,7 +127,7 @@ class Index(Struct, frozen=True, kw_only=True):
     servers: Annotated[int, Meta(ge=0, le=MAX_WORKERS)]
     files: tuple[ResultFile, ...]
     others: tuple[ResultFile, ...] = ()  # Links and deletions.
-    state: State = State.SUCCEEDED
+    state: PodState = PodState.SUCCEEDED
     time: Annotated[int, Meta(ge=0, lt=1 << 36)] = 0  # Unix time, on the pod's clock.
     attempt: int = 0  # This count continues in a training that resumes another.
     training_id: str = ""  # Of that attempt.
@@ -156,13 +156,13 @@ class Index(Struct, frozen=True, kw_only=True):
         return [f"{role}-{ordinal}" for role, count in counts for ordinal in range(count)]
 
 
-class Run(Struct, frozen=True):
+class RunLineage(Struct, frozen=True):
     """The contents of run.json: the UIDs of the earlier trainings that a training resumes, newest first."""
 
     earlier: tuple[Uid, ...] = ()
 
 
-class Results(Struct, frozen=True):
+class PodIndexes(Struct, frozen=True):
     """The indexes of one training's results, by pod."""
 
     uid: Uid
@@ -201,13 +201,13 @@ def pod_order(pod: str) -> tuple[int, str]:
     return len(pod), pod
 
 
-def begin_run(store: Store, uid: str, resumes: bool) -> Run:
+def begin_run(store: Store, uid: str, resumes: bool) -> RunLineage:
     """Return the earlier trainings that this training resumes. The first pod to call this stores the list."""
     previous = resumable(store)  # Read first: it names this training only after the record exists.
-    run = read(store, f"{uid}/{RUN}", Run)
+    run = read(store, f"{uid}/{RUN}", RunLineage)
     if run is None:
         continues = resumes and previous not in ("", uid)
-        run = Run((previous, *_run(store, previous).earlier) if continues else ())
+        run = RunLineage((previous, *_run(store, previous).earlier) if continues else ())
         if run.earlier:
             store.write(f"{uid}/{RUN}", encode(run))
     return run
@@ -283,7 +283,7 @@ def _inherited(index: Index, uid: str) -> Index:
         format=2,
         files=tuple(located(file) for file in index.files if file.kind == "files" and not file.is_temporary),
         recent=tuple(tuple(replace(c, before=c.before and located(c.before)) for c in each) for each in index.recent),
-        state=State.RUNNING if index.state is State.RUNNING else State.STOPPED,
+        state=PodState.RUNNING if index.state is PodState.RUNNING else PodState.STOPPED,
         starts_clean=False,
         refused=(),
         refused_in=-1,
@@ -296,8 +296,8 @@ def latest(store: Store) -> str:
     return uid if UID.fullmatch(uid) else ""
 
 
-def _run(store: Store, uid: str) -> Run:
-    return read(store, f"{uid}/{RUN}", Run) or Run()
+def _run(store: Store, uid: str) -> RunLineage:
+    return read(store, f"{uid}/{RUN}", RunLineage) or RunLineage()
 
 
 def read(store: Store, path: str, kind: type[T]) -> T | None:

@@ -17,7 +17,7 @@ from paceline.base import storage
 from paceline.base.terminal.text import size_text
 from paceline.launch.results import file_sync, restorable_files, result_files
 from paceline.launch.results.captured_files import Captured
-from paceline.launch.results.pod_messages import USE_SHARED_DIR, Progress
+from paceline.launch.results.pod_messages import USE_SHARED_DIR, TransferLog
 from paceline.launch.results.result_files import SHARED, SHARED_FILES, Index, Listed, ResultFile, Uid
 from paceline.launch.results.working_directory import WorkingDirectory, may_leave_the_pod
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
@@ -27,7 +27,7 @@ LARGE_BYTES = 64 << 20
 RESTORE_RATE = 350e6  # Bytes per second: four connections to S3.
 
 
-class Record(Struct, frozen=True):
+class SharedFoldersRecord(Struct, frozen=True):
     """The contents of record.json: the shared folders, and the run that owns them.
 
     `folders` are relative to the working directory. `run` is the UID of the run's first training, or None until it is
@@ -38,7 +38,7 @@ class Record(Struct, frozen=True):
     run: Uid | None = None
 
 
-def find(results: str, run: str) -> tuple[str, Record]:
+def find(results: str, run: str) -> tuple[str, SharedFoldersRecord]:
     """Return the path of a run's `shared` folder, relative to `results`, and its record, which may be empty."""
     in_use = _record(results, SHARED)
     return (SHARED, in_use) if in_use.run == run else (f"{run}/{SHARED}", _record(results, f"{run}/{SHARED}"))
@@ -63,13 +63,13 @@ def prepare(results: str, resumed: str, folders: Sequence[str]) -> None:
     if not folders:
         return
     known = _record(results, SHARED)
-    known = known if known.run else Record()
-    store.write(f"{SHARED}/{RECORD}", result_files.encode(Record(known.folders, run)))
+    known = known if known.run else SharedFoldersRecord()
+    store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(known.folders, run)))
     for folder in folders:
         Path(results, SHARED_FILES, folder).mkdir(parents=True, exist_ok=True)
     if resumed and (new := tuple(f"{folder}/" for folder in folders if folder not in known.folders)):
         _take_over_copies(store, resumed, new)
-    store.write(f"{SHARED}/{RECORD}", result_files.encode(Record(tuple(folders), run)))
+    store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(tuple(folders), run)))
 
 
 def claim(results: str, run: str, directory: Path) -> tuple[str, ...]:
@@ -78,7 +78,9 @@ def claim(results: str, run: str, directory: Path) -> tuple[str, ...]:
     with suppress(FileNotFoundError):
         if any(Path(results, SHARED_FILES, folder).samefile(directory / folder) for folder in record.folders):
             if record.run != run:
-                storage.of(results).write(f"{SHARED}/{RECORD}", result_files.encode(Record(record.folders, run)))
+                storage.of(results).write(
+                    f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(record.folders, run))
+                )
             return record.folders
     return ()
 
@@ -131,14 +133,14 @@ def _take_over_copies(store: storage.Store, uid: str, folders: tuple[str, ...]) 
     indexes = dict(result_files.indexes(store, uid))
     merged = _restored(indexes, restorable_files.cuts(indexes))
     files = {name: file for name, (_, file) in merged.items() if name.startswith(folders) and file.kind != "deleted"}
-    progress = Progress("copying", {name: file.size for name, file in files.items()}, is_announced=False)
+    progress = TransferLog("copying", {name: file.size for name, file in files.items()}, is_announced=False)
     root = Path(store.url, SHARED_FILES)
     for name, file in files.items():
         file_sync.write(store.pieces(file.path(uid, merged[name][0]), file.size), file, root, progress)
     file_sync.date_folders(root, files)
 
 
-def _record(results: str, path: str) -> Record:
+def _record(results: str, path: str) -> SharedFoldersRecord:
     if is_in_object_store(results):
-        return Record()
-    return result_files.read(storage.of(results), f"{path}/{RECORD}", Record) or Record()
+        return SharedFoldersRecord()
+    return result_files.read(storage.of(results), f"{path}/{RECORD}", SharedFoldersRecord) or SharedFoldersRecord()

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from paceline.base import storage
 from paceline.launch.results import result_files, shared_folders
-from paceline.launch.results.result_files import CLOSED, LATEST, UID, Results, State
+from paceline.launch.results.result_files import CLOSED, LATEST, UID, PodIndexes, PodState
 from paceline_core.errors import SpecError
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
 from paceline_core.manifest.results_policy import FOLDER
@@ -41,7 +41,7 @@ def listed(training: str, wanted: str = "") -> list[StoredTraining]:
     return sorted(filter(None, found), key=lambda each: each.time)
 
 
-def find(training: str, uid: str = "") -> Results:
+def find(training: str, uid: str = "") -> PodIndexes:
     """Return the results of the training with this UID, or of the newest."""
     store = _store(training)
     uid = uid or result_files.latest(store)
@@ -50,7 +50,7 @@ def find(training: str, uid: str = "") -> Results:
         raise SpecError([f"{training}: has no results: no pod has stored any yet"])
     pod = max(found, key=lambda pod: found[pod].attempt)
     shared = shared_folders.listed(store.url, result_files.first_of_run(store, uid), found[pod].attempt)
-    return Results(uid, found | {pod: replace(found[pod], files=(*found[pod].files, *shared))})
+    return PodIndexes(uid, found | {pod: replace(found[pod], files=(*found[pod].files, *shared))})
 
 
 def close(training: str) -> None:
@@ -95,7 +95,7 @@ def _summary(store: storage.Store, uid: str) -> StoredTraining | None:
     path, record = shared_folders.find(store.url, result_files.first_of_run(store, uid))
     sizes = {file.name: file.size for index in indexes for file in index.files}
     sizes |= shared_folders.sizes(store.url, path)
-    state = State.worst(index.state for index in indexes if index.attempt == last)
+    state = PodState.worst(index.state for index in indexes if index.attempt == last)
     time = max(index.time for index in indexes)
     is_resumed = uid == result_files.resumable(store)
     return StoredTraining(uid, str(state), time, len(sizes), sum(sizes.values()), record.folders, is_resumed)

@@ -17,8 +17,8 @@ from paceline.launch.results.backlog import Backlog
 from paceline.launch.results.captured_files import Captured, Obstacle
 from paceline.launch.results.file_sync import PARTIAL, ChangedFile, FileSync, for_each
 from paceline.launch.results.pod_archive import BATCH_FILES, PodArchive
-from paceline.launch.results.pod_messages import Progress, warn_about
-from paceline.launch.results.result_files import Kind, ResultFile, State
+from paceline.launch.results.pod_messages import TransferLog, warn_about
+from paceline.launch.results.result_files import Kind, PodState, ResultFile
 from paceline.launch.results.unfinished_files import OpenFiles
 from paceline.launch.results.working_directory import version
 
@@ -39,7 +39,13 @@ class UploadPass:
     """
 
     def __init__(
-        self, sync: FileSync, archive: PodArchive, backlog: Backlog, open_files: OpenFiles, scratch: Path, state: State
+        self,
+        sync: FileSync,
+        archive: PodArchive,
+        backlog: Backlog,
+        open_files: OpenFiles,
+        scratch: Path,
+        state: PodState,
     ) -> None:
         self._sync = sync
         self._archive = archive
@@ -74,7 +80,7 @@ class UploadPass:
                 captured.close()
         if is_complete:
             self._sync.record_deletions(archive, gone)
-        if self._state is not State.RUNNING:
+        if self._state is not PodState.RUNNING:
             self._finish(saves)
             return True
         if saves or gone or self._backlog.error:
@@ -91,7 +97,7 @@ class UploadPass:
         deletes them.
         """
         self._changed, gone = self._sync.changes()
-        if self._state is State.RUNNING and self._changed:
+        if self._state is PodState.RUNNING and self._changed:
             for name in sorted(self._changed, key=lambda name: -self._changed[name].ctime_ns)[:HELD_FILES]:
                 if (captured := self._capture(name, may_copy=True)) is not None:
                     self._held[name] = captured
@@ -110,7 +116,7 @@ class UploadPass:
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
             self._obstacles[name] = Obstacle.UNREADABLE if isinstance(error, PermissionError) else Obstacle.CHANGING
             return None
-        if self._state is State.SUCCEEDED:
+        if self._state is PodState.SUCCEEDED:
             return captured
         obstacle = captured.obstacle(name, self._sync.copies.get(name), self._open_files)
         needs_copy = may_copy and (captured.status.st_size <= PIECE or name in self._backlog.overtaken)
@@ -122,7 +128,7 @@ class UploadPass:
 
     def _store_in_order(self, most_bytes: float) -> bool:
         sizes = {name: each.size for name, each in self._changed.items()}
-        progress = Progress("storing the working directory", sizes, is_announced=self._state is not State.RUNNING)
+        progress = TransferLog("storing the working directory", sizes, is_announced=self._state is not PodState.RUNNING)
         committed_at = time.monotonic()
         has_listed = False
         for batch in self._batches(sizes):
@@ -159,10 +165,10 @@ class UploadPass:
         yield batch
 
     def _holds_back(self, name: str) -> bool:
-        is_changing = self._state is State.RUNNING and self._obstacles.get(name) is Obstacle.CHANGING
+        is_changing = self._state is PodState.RUNNING and self._obstacles.get(name) is Obstacle.CHANGING
         return is_changing and self._backlog.may_wait_for(self._pending[name])
 
-    def _stage(self, name: str, progress: Progress) -> None:
+    def _stage(self, name: str, progress: TransferLog) -> None:
         """Upload one file without adding it to the index yet. Skip it if an earlier pass uploaded this version."""
         archive = self._archive
         found = self._changed.pop(name).version
@@ -181,7 +187,7 @@ class UploadPass:
         else:
             archive.staged[name] = found, file
 
-    def _upload(self, name: str, captured: Captured, progress: Progress) -> ResultFile | None:
+    def _upload(self, name: str, captured: Captured, progress: TransferLog) -> ResultFile | None:
         if captured.file is None:
             return ResultFile("link", name, 0, "", self._archive.index.attempt, target=captured.target)
         stored = self._sync.copies.get(name)
@@ -197,7 +203,7 @@ class UploadPass:
             self._sync.record(self._archive, *self._archive.staged.pop(name), is_append=name in self._appended)
 
     def _commit(self) -> None:
-        self._archive.commit(State.RUNNING, set(self._pending.values()))
+        self._archive.commit(PodState.RUNNING, set(self._pending.values()))
 
     def _finish(self, saves: dict[str, str]) -> None:
         """Store half-written files with the suffix `.partial`, and write the attempt's last index."""
@@ -206,7 +212,7 @@ class UploadPass:
         warn_about("the script ended while it was writing a file, which is set aside", [n + PARTIAL for n in partial])
         lost = list(self._obstacles.keys() - partial)
         warn_about("these files cannot be read, or are still changing, and are not stored", lost)
-        if self._state is not State.SUCCEEDED:
+        if self._state is not PodState.SUCCEEDED:
             archive.history.keep_replaced(archive.history.changes())
         archive.staged.clear()
         new = {f"{posixpath.dirname(name)}/" for name in partial if saves[name].endswith("/")}
@@ -214,11 +220,11 @@ class UploadPass:
 
     def _set_aside(self, name: str) -> bool:
         path = self._sync.root / name
-        if self._state is State.SUCCEEDED or not (path.is_file() and os.access(path, os.R_OK)):
+        if self._state is PodState.SUCCEEDED or not (path.is_file() and os.access(path, os.R_OK)):
             return False
         captured = Captured.of(path)
         try:
-            progress = Progress("storing a half-written file", {name: captured.status.st_size}, is_announced=False)
+            progress = TransferLog("storing a half-written file", {name: captured.status.st_size}, is_announced=False)
             file = captured.file and upload(self._archive, "files", name + PARTIAL, captured, progress)
         finally:
             captured.close()
@@ -227,7 +233,7 @@ class UploadPass:
         return bool(file)
 
 
-def upload(archive: PodArchive, kind: Kind, name: str, captured: Captured, progress: Progress) -> ResultFile | None:
+def upload(archive: PodArchive, kind: Kind, name: str, captured: Captured, progress: TransferLog) -> ResultFile | None:
     """Upload an opened file, and return its index entry. Return None if it was rewritten during the upload."""
     status = captured.status
     sha256 = ""

@@ -34,21 +34,23 @@ def sockets() -> set[tuple[int, str]]:
     return found
 
 
-class Ends(NamedTuple):
+class SocketEnds(NamedTuple):
     """The local and remote addresses of a TCP socket."""
 
     here: str
     there: str | None  # None for a listener.
 
 
-def connections_since(before: set[tuple[int, str]]) -> dict[int, Ends]:
+def connections_since(before: set[tuple[int, str]]) -> dict[int, SocketEnds]:
     """Return the TCP sockets that this process has opened since `before`, by descriptor."""
     found = {}
     for descriptor, _ in sockets() - before:
         with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as copy:
             if copy.family in (socket.AF_INET, socket.AF_INET6) and copy.type == socket.SOCK_STREAM:
                 listens = copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-                found[descriptor] = Ends(_name(copy.getsockname()), None if listens else _name(copy.getpeername()))
+                found[descriptor] = SocketEnds(
+                    _name(copy.getsockname()), None if listens else _name(copy.getpeername())
+                )
     return found
 
 

@@ -38,7 +38,7 @@ class RingWork:
             ended = self._has_ended()  # It then gets one more interval to fail by itself.
 
 
-class Transfer:
+class PeerTransfer:
     """A point-to-point send or receive whose `wait` can be repeated.
 
     gloo closes the connection when a wait times out, so a thread waits instead, for `longest`. Without an explicit

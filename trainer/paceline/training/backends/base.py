@@ -12,7 +12,7 @@ from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.recovery.dry_run import DryRun
 from paceline.training.recovery.host import ResumeHost
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 from paceline_core.lifecycle.launch import ProcessSettings
 
@@ -22,7 +22,7 @@ REJOINED = "worker-%d rejoined at step %d, with %d steps to replay"
 
 @dataclass(frozen=True)
 class WorkerContext:
-    """The objects and callbacks that `Training` passes to its backend."""
+    """The objects and callbacks that `WorkerTraining` passes to its backend."""
 
     launch: ProcessSettings
     telemetry: WorkerTelemetry
@@ -66,7 +66,7 @@ class TrainingBackend(Backend, ResumeHost):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
         self.script = context.script
-        self.resume = Resume(context.script, self, context.hold)
+        self.resume = ResumeState(context.script, self, context.hold)
         self.accepted_steps = 0  # The steps that were applied, if the backend can reject some.
 
     @abstractmethod

@@ -40,7 +40,7 @@ class Fingerprint(NamedTuple):
     sums: dict[str, list[int]]
 
 
-class Stored(NamedTuple):
+class StoredFrozenFile(NamedTuple):
     """The location of the newest stored copy of a frozen-weights file, and the fingerprint of its tensors."""
 
     fingerprint: Fingerprint
@@ -75,7 +75,7 @@ class FrozenPart:
     metadata: Mapping[str, str]
     fingerprint: Fingerprint
     is_live: bool  # The tensors are the model's own, and not copies.
-    known: dict[str, Stored]
+    known: dict[str, StoredFrozenFile]
     on_change: Callable[[], None]
 
     @property
@@ -83,7 +83,7 @@ class FrozenPart:
         """Return the size of the file."""
         return tensor_files.content(self.tensors, self.metadata).nbytes
 
-    def earlier(self) -> Stored | None:
+    def earlier(self) -> StoredFrozenFile | None:
         """Return the stored file with the same values, if there is one."""
         stored = self.known.get(self.name)
         return stored if stored is not None and stored.fingerprint == self.fingerprint else None
@@ -116,7 +116,7 @@ class FrozenPart:
         if was_live and written != self.fingerprint.sums:
             self.on_change()
             raise ValueError(FROZEN_CHANGED)
-        self.known[self.name] = Stored(self.fingerprint, where, file)
+        self.known[self.name] = StoredFrozenFile(self.fingerprint, where, file)
         return file
 
 
@@ -124,7 +124,7 @@ class FrozenFiles:
     """One writer's record of its stored files. The writer's thread updates it, through the parts that it is given."""
 
     def __init__(self) -> None:
-        self._known: dict[str, Stored] = {}
+        self._known: dict[str, StoredFrozenFile] = {}
         self._initial: set[tuple[str, int]] = set()  # The checksums of the tensors that may be streamed.
 
     def watch(self, files: Sequence[FrozenFile]) -> None:
@@ -179,7 +179,9 @@ class FrozenFiles:
         different = []
         for file, same in zip(files, daemon_threads.map_ahead(is_same, files, THREADS), strict=True):
             if same:
-                self._known[file.name] = Stored(file.fingerprint(), restored.place, restored.stored[file.name])
+                self._known[file.name] = StoredFrozenFile(
+                    file.fingerprint(), restored.place, restored.stored[file.name]
+                )
             else:
                 different.append(file)
             advance(restored.stored[file.name].nbytes if same else 0)

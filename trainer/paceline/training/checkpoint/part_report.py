@@ -16,7 +16,7 @@ OBJECTS_FILE = ".objects.safetensors"  # The end of the name of a worker's file 
 Size = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 
 
-class Progress(Message, frozen=True):
+class PartProgress(Message, frozen=True):
     """The bytes that one process has moved in `seconds`. Only a save has a `total`."""
 
     done: Size
@@ -33,7 +33,7 @@ class PartReport(Message, frozen=True):
     versions: tuple[int, ...] | None = None
     files: tuple[StoredFile, ...] | None = None
     error: str | None = None
-    progress: Progress | None = None
+    progress: PartProgress | None = None
 
     def __post_init__(self) -> None:
         if self.error is None and self.progress is None and (self.versions is None or self.files is None):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from paceline.base.terminal.text import size_text
-from paceline.training.checkpoint.part_report import PartReport, Progress
+from paceline.training.checkpoint.part_report import PartProgress, PartReport
 from paceline_core.errors import PacelineError
 from paceline_core.status import TransferStatus
 
@@ -52,18 +52,20 @@ class ProgressReporter:
         self._send()
 
     def _send(self) -> None:
-        progress = Progress(self._done, self._total, time.monotonic() - self._began, self._is_restore, self._is_over)
+        progress = PartProgress(
+            self._done, self._total, time.monotonic() - self._began, self._is_restore, self._is_over
+        )
         with suppress(PacelineError):  # A lost server is noticed elsewhere.
             self._report(PartReport(self.step, progress=progress))
 
 
-class Transfer:
+class CheckpointTransfer:
     """The progress of all processes in one save, or in a restore of `total` bytes. The caller holds a lock."""
 
     def __init__(self, step: int, total: int | None = None) -> None:
         self.step = step
         self._total = total
-        self.parts: dict[int, Progress] = {}
+        self.parts: dict[int, PartProgress] = {}
 
     @property
     def seconds(self) -> float:

@@ -12,8 +12,8 @@ from paceline.base.terminal.text import printable
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.training.checkpoint.manifest import FROZEN, Manifest
-from paceline.training.checkpoint.part_report import Progress
-from paceline.training.checkpoint.progress import Transfer
+from paceline.training.checkpoint.part_report import PartProgress
+from paceline.training.checkpoint.progress import CheckpointTransfer
 from paceline_core.lifecycle import limits
 from paceline_core.status import CheckpointStatus
 
@@ -46,9 +46,9 @@ class CheckpointRecord:
         self._missed = 0
         self._error: str | None = None  # Why the latest save failed; None if it succeeded.
         self._grace_warning: str | None = None
-        self._restore = Transfer(0)
+        self._restore = CheckpointTransfer(0)
         self._restoring = set[int]()  # The processes that have yet to load their first optimizer group.
-        self._save = Transfer(0)
+        self._save = CheckpointTransfer(0)
         self._logged = -math.inf
         self.advanced = time.monotonic()  # When a process last reported progress.
         self._lock = threading.Lock()
@@ -63,18 +63,18 @@ class CheckpointRecord:
         """Record the checkpoint that `parts` processes load, and the number of newer ones skipped as damaged."""
         with self._lock:
             self._resumed = manifest.step
-            self._restore = Transfer(manifest.step, manifest.nbytes)
+            self._restore = CheckpointTransfer(manifest.step, manifest.nbytes)
             self._restoring = set(range(parts))
             if passed_over:
                 self._metrics.add(metrics.CHECKPOINT_FAILURES, passed_over, RESTORE, "checksum")
             self._keep(manifest)
 
-    def progressed(self, ordinal: int, step: int, progress: Progress) -> None:
+    def progressed(self, ordinal: int, step: int, progress: PartProgress) -> None:
         """Record one process's progress, and periodically log the total progress."""
         with self._lock:
             self.advanced = time.monotonic()
             if not progress.is_restore and self._save.step != step:
-                self._save = Transfer(step)
+                self._save = CheckpointTransfer(step)
             transfer = self._restore if progress.is_restore else self._save
             transfer.parts[ordinal] = progress
             if progress.is_over and ordinal in self._restoring:
@@ -90,7 +90,7 @@ class CheckpointRecord:
         """Record that a process has written all its bytes."""
         with self._lock:
             if part := self._save.parts.get(ordinal):
-                self._save.parts[ordinal] = Progress(part.total, part.total, part.seconds, is_over=True)
+                self._save.parts[ordinal] = PartProgress(part.total, part.total, part.seconds, is_over=True)
 
     def check_grace(self, manifest: Manifest, seconds: float, grace: float) -> None:
         """Warn once if a save like the one that has just ended would not fit the grace period."""
@@ -117,7 +117,7 @@ class CheckpointRecord:
         with self._lock:
             self._missed = 0
             self._error = None
-            self._save = Transfer(0)
+            self._save = CheckpointTransfer(0)
             self._metrics.set(metrics.CHECKPOINT_MISSED, 0)
             self._metrics.observe(metrics.CHECKPOINT_SECONDS, seconds, SAVE)
             self._keep(manifest)
@@ -126,7 +126,7 @@ class CheckpointRecord:
         """Record a failed save."""
         with self._lock:
             self._failed += 1
-            self._save = Transfer(0)
+            self._save = CheckpointTransfer(0)
             self._error = printable(why, ERROR_LENGTH).encode("ascii", "replace").decode()
             reason = "space" if any(text in why for text in NO_ROOM) else "store" if "://" in why else "io"
             self._metrics.add(metrics.CHECKPOINT_FAILURES, 1, SAVE, reason)

@@ -27,14 +27,14 @@ from paceline.training.checkpoint.part_report import OBJECTS_FILE, shard_name
 from paceline.training.checkpoint.progress import ProgressReporter
 from paceline.training.checkpoint.restore import Restored
 from paceline.training.model import sharded_weights, tensor_files
-from paceline.training.model.sharded_weights import Placement
+from paceline.training.model.sharded_weights import ChunkPlacement
 from paceline_core.errors import CheckpointDamaged
 from paceline_core.reporting import finiteness
 
 Kind = Literal["parameters", "optimizer", "objects"]
 
 
-class Entry(msgspec.Struct, frozen=True):
+class ShardEntry(msgspec.Struct, frozen=True):
     """The description of a whole tensor, and of its chunk in one worker's file.
 
     `sizes` is None if the file has no chunk.
@@ -47,17 +47,17 @@ class Entry(msgspec.Struct, frozen=True):
     sizes: tuple[int, ...] | None
 
 
-class Index(msgspec.Struct, frozen=True, omit_defaults=True):
+class ShardIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of one worker's files for one optimizer group. `values` is the state that is not a tensor."""
 
-    parameters: dict[str, Entry]
-    optimizer: dict[str, Entry]
+    parameters: dict[str, ShardEntry]
+    optimizer: dict[str, ShardEntry]
     values: dict[str, Any]
-    objects: dict[str, Entry] = msgspec.field(default_factory=dict)
+    objects: dict[str, ShardEntry] = msgspec.field(default_factory=dict)
     frozen: dict[str, str] = msgspec.field(default_factory=dict)  # The file of each frozen parameter.
 
 
-class Target(NamedTuple):
+class ChunkTarget(NamedTuple):
     """A worker's chunk of a tensor, to be filled from a checkpoint."""
 
     values: torch.Tensor
@@ -68,14 +68,14 @@ class Target(NamedTuple):
 class Chunks:
     """The contents of one file: every tensor's entry, and the values and state dict names of this worker's chunks."""
 
-    entries: dict[str, Entry]
+    entries: dict[str, ShardEntry]
     tensors: dict[str, torch.Tensor]
     names: Mapping[str, tuple[str, ...]]
 
     def metadata(self) -> dict[str, str]:
         """Return the file's metadata, which says where each chunk belongs."""
         placements = {
-            key: Placement(self.entries[key].offsets, self.entries[key].shape, self.names.get(key, ()))
+            key: ChunkPlacement(self.entries[key].offsets, self.entries[key].shape, self.names.get(key, ()))
             for key in self.tensors
         }
         return sharded_weights.metadata(placements)
@@ -115,7 +115,7 @@ class ShardPart:
         prefix = shard_name(ordinal, self.pair)
         objects = self.objects.entries if self.objects else {}
         frozen = {key: file.name for file in self.frozen for key in file.tensors}
-        index = Index(self.parameters.entries, self.optimizer.entries, self.values, objects, frozen)
+        index = ShardIndex(self.parameters.entries, self.optimizer.entries, self.values, objects, frozen)
         return {
             f"{prefix}.parameters.safetensors": self.parameters.content(),
             f"{prefix}.optimizer.safetensors": self.optimizer.content(),
@@ -140,7 +140,7 @@ class ShardReader:
         self.index = self._index(self._order[0])
 
     @torch.no_grad()
-    def fill(self, kind: Kind, targets: Mapping[str, Target]) -> None:
+    def fill(self, kind: Kind, targets: Mapping[str, ChunkTarget]) -> None:
         """Copy the saved values into `targets`, from whichever shards hold them.
 
         If every worker saved a separate copy of a tensor, this worker gets the copy that its rank saved.
@@ -150,7 +150,7 @@ class ShardReader:
             if not missing:
                 return
             index = self.index if ordinal == self._order[0] else self._index(ordinal)
-            entries: dict[str, Entry] = getattr(index, kind)
+            entries: dict[str, ShardEntry] = getattr(index, kind)
             overlaps = {key: _overlap(entries[key], targets[key]) for key in missing if key in entries}
             wanted = {key: regions for key, regions in overlaps.items() if regions is not None}
             usual = f"{shard_name(ordinal, self._pair)}.{kind}.safetensors"
@@ -168,12 +168,12 @@ class ShardReader:
         if missing:
             raise CheckpointDamaged(f"{self._restored.place}: parts of {next(iter(missing))} are missing")
 
-    def _index(self, ordinal: int) -> Index:
+    def _index(self, ordinal: int) -> ShardIndex:
         with self._restored.open(f"{shard_name(ordinal, self._pair)}.json") as file:
-            return msgspec.json.decode(file.read(file.nbytes), type=Index)
+            return msgspec.json.decode(file.read(file.nbytes), type=ShardIndex)
 
 
-def _overlap(entry: Entry, target: Target) -> tuple[tuple[slice, ...], tuple[slice, ...]] | None:
+def _overlap(entry: ShardEntry, target: ChunkTarget) -> tuple[tuple[slice, ...], tuple[slice, ...]] | None:
     """Return the overlap of a saved chunk and a worker's chunk, as an index into each, or None if there is none."""
     if entry.sizes is None:
         return None

@@ -34,7 +34,8 @@ def save(tensors: Mapping[str, torch.Tensor], path: Path, metadata: dict[str, st
 def save_as_chunks(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
     """Write whole tensors as the only worker of a sharded model would. Raises OSError."""
     placements = {
-        name: sharded_weights.Placement((0,) * each.dim(), tuple(each.shape), (name,)) for name, each in tensors.items()
+        name: sharded_weights.ChunkPlacement((0,) * each.dim(), tuple(each.shape), (name,))
+        for name, each in tensors.items()
     }
     save(tensors, path, sharded_weights.metadata(placements) | {sharded_weights.WORKERS: "1"})
 

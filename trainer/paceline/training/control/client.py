@@ -32,7 +32,7 @@ from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, SUPERSEDES, 
 from paceline.base.transport.messages import Message
 from paceline.diagnosis.probe.reporter import Reporter
 from paceline.training.control.journal import journal
-from paceline.training.control.messages import Checksums, Leave, Report, ServerTime
+from paceline.training.control.messages import Checksums, Leave, ServerTime, StepsReport
 from paceline.training.control.own_process import is_whole_replica
 from paceline.training.control.report_connection import ReportConnection
 from paceline.training.model.signature import Signature
@@ -74,7 +74,7 @@ class ControlClient:
         self._published: tuple[Header, bytes] | None = None  # The newest unsent snapshot for a replacement.
         self._publish_lock = threading.Lock()  # Held while that is sent.
         # The sending thread's own state.
-        self._unsent = deque[tuple[int, Report]]()  # With their numbers.
+        self._unsent = deque[tuple[int, StepsReport]]()  # With their numbers.
         self._number = 0
         self._compare_at = 0.0
         self._last_warning = ""
@@ -209,22 +209,22 @@ class ControlClient:
             self._resumed_step = 0
         steps, values = self._reporter.take(everything)
         if resumed_step:
-            self._add_report(Report([], {}, resumed_step))
+            self._add_report(StepsReport([], {}, resumed_step))
         has_news = self._reporter.progress.has_news or self._reporter.has_evidence()
         if steps or values or readers or weights or gradients or everything or has_news:
             facts, samples = self._reporter.take_details(everything)
             while len(steps) > MAX_ROWS:
-                self._add_report(Report(steps[:MAX_ROWS], {}, facts=facts))
+                self._add_report(StepsReport(steps[:MAX_ROWS], {}, facts=facts))
                 steps = steps[MAX_ROWS:]
             checksums = tuple(read() for read in readers)
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
             total = self._reporter.corrected_total
-            self._add_report(Report(steps, values, 0, gradients, weights, checksums, facts, samples, total))
+            self._add_report(StepsReport(steps, values, 0, gradients, weights, checksums, facts, samples, total))
         self._send_reports()
 
-    def _add_report(self, report: Report) -> None:
+    def _add_report(self, report: StepsReport) -> None:
         """Number a report, so that it counts once even if it is sent again."""
         self._number += 1
         self._unsent.append((self._number, report))

@@ -16,7 +16,7 @@ from paceline.training.control import divergence
 from paceline.training.control.call_results import CallCache
 from paceline.training.control.key_value_store import Requester
 from paceline.training.control.membership import Membership, worker_names
-from paceline.training.control.store_requests import KEY_LIMIT, Answer, Gather
+from paceline.training.control.store_requests import KEY_LIMIT, Gather, StoreAnswer
 from paceline_core.errors import PacelineError, PeerLost, UsageError
 from paceline_core.lifecycle import limits
 from paceline_core.updates.events import Gathered, Gathers
@@ -24,7 +24,7 @@ from paceline_core.updates.events import Gathered, Gathers
 DEADLOCK_SECONDS = 2.0  # The interval at which an open call is checked for a deadlock.
 
 
-class Call(NamedTuple):
+class GatherCall(NamedTuple):
     """One worker's collective call."""
 
     incarnation: int
@@ -51,7 +51,7 @@ class GatherRound:
 
     what: str = ""  # The name of the function that was called.
     values: dict[int, str] = field(default_factory=dict)
-    calls: dict[int, Call] = field(default_factory=dict)
+    calls: dict[int, GatherCall] = field(default_factory=dict)
     error: PacelineError | None = None
     number: int = 1
     checked: float = 0.0  # When its first value arrived, or it was last checked for a deadlock (time.monotonic).
@@ -140,33 +140,33 @@ class Gathering:
             for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
                 # The worker that made the newest call already has the answer to the previous one.
                 if numbers[sent] >= newest - 1:
-                    call = Call(self._membership.incarnation(sent.worker), sent.number, sent.position)
+                    call = GatherCall(self._membership.incarnation(sent.worker), sent.number, sent.position)
                     self._enter(sent.worker, call, sent.what, sent.value)
 
     def answer(self, requester: Requester, request: Gather) -> list[str]:
         """Gather a worker's value, and send the result except for its last frame, which is returned."""
         flags = request.in_steps, request.is_early, request.is_clear
-        call = Call(requester.incarnation, request.call, request.position, *flags)
+        call = GatherCall(requester.incarnation, request.call, request.position, *flags)
         part = list[str]()
         length = 0
         for value in self.gather(
             requester.worker, call, request.function[:KEY_LIMIT], request.value, requester.channel
         ):
             if part and length + len(value) > VALUE_LIMIT:  # Escaping may make a frame four times as long.
-                requester.channel.reply(FrameKind.VALUE, Answer(part, more=True))
+                requester.channel.reply(FrameKind.VALUE, StoreAnswer(part, more=True))
                 part = []
                 length = 0
             part.append(value)
             length += len(value)
         return part
 
-    def gather(self, worker: int, call: Call, what: str, value: str, peer: Channel) -> Sequence[str]:
+    def gather(self, worker: int, call: GatherCall, what: str, value: str, peer: Channel) -> Sequence[str]:
         """Wait for all values and return them in rank order. Raises UsageError, or PeerLost naming missing workers."""
         with self._membership.changed:
             replayed = self._cache.find(worker, call.incarnation, call.position)
             if replayed is not None:
                 return replayed
-            again = self._last.calls.get(worker, Call(-1, 0))[:2] == call[:2]
+            again = self._last.calls.get(worker, GatherCall(-1, 0))[:2] == call[:2]
             number = self._open.number
         if not again:
             self._waits(Gathers(worker, call.incarnation, number))
@@ -198,7 +198,7 @@ class Gathering:
                 raise round_.error
             return [round_.values[w] for w in sorted(round_.values)]
 
-    def _enter(self, worker: int, call: Call, what: str, value: str) -> GatherRound:
+    def _enter(self, worker: int, call: GatherCall, what: str, value: str) -> GatherRound:
         for round_ in (self._last, self._open):
             if worker in round_.calls and round_.calls[worker][:2] == call[:2]:
                 return round_  # A retry over a new connection.
@@ -225,7 +225,7 @@ class Gathering:
         self._close_if_complete(round_)
         return round_
 
-    def _is_elsewhere(self, worker: int, call: Call, round_: GatherRound) -> bool:
+    def _is_elsewhere(self, worker: int, call: GatherCall, round_: GatherRound) -> bool:
         """Return True if a replacement makes a call that matches neither the lost worker's nor the others' calls."""
         is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
         if is_first:

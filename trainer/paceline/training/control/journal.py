@@ -27,9 +27,9 @@ from paceline.training.control.store_requests import (
     Meet,
     NonFiniteStep,
     Regroup,
-    Request,
     SetKey,
     StepEnded,
+    StoreRequest,
 )
 from paceline_core.lifecycle.launch import ProcessSettings
 
@@ -100,7 +100,7 @@ class Journal:
         self._saves = deque[StepAnswered](maxlen=SAVE_ANSWERS)
         self._lock = threading.Lock()
 
-    def requested(self, request: Request[Any]) -> None:
+    def requested(self, request: StoreRequest[Any]) -> None:
         """Record a request that is about to be sent."""
         with self._lock:
             match request:
@@ -110,7 +110,7 @@ class Journal:
                 case NonFiniteStep():
                     self._put(request)
 
-    def answered(self, request: Request[Any], answer: Any) -> None:
+    def answered(self, request: StoreRequest[Any], answer: Any) -> None:
         """Record the answer to a request."""
         with self._lock:
             match request:

@@ -11,7 +11,7 @@ from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import UNREADABLE, VALUE_LIMIT, FrameKind, Header
 from paceline.training.control import store_requests as requests
 from paceline.training.control.membership import Membership, worker_names
-from paceline.training.control.store_requests import KEY_LIMIT, Answer, Request, parse_request
+from paceline.training.control.store_requests import KEY_LIMIT, StoreAnswer, StoreRequest, parse_request
 from paceline_core.errors import PeerLost, ProtocolError, RingMadeAnew, UsageError
 from paceline_core.lifecycle import limits
 from paceline_core.lifecycle.limits import START, STEP, Limit
@@ -28,7 +28,7 @@ KEPT_FIRSTS = 20_000  # For each kind of numbered name.
 COUNTER_LIMIT = 1 << 62
 COMPARISONS = 4096  # Only the newest are kept.
 Operation = Callable[["Requester", Any], Any]
-Operations = dict[type[Request[Any]], Operation]  # Each operation takes a request of the type that is its key.
+Operations = dict[type[StoreRequest[Any]], Operation]  # Each operation takes a request of the type that is its key.
 
 
 @dataclass(frozen=True)
@@ -216,7 +216,7 @@ class KeyValueStore:
         finally:
             self._membership.disconnected(hello.worker, channel.has_vanished)
 
-    def _answer(self, requester: Requester, request: Request[Any], operations: Operations) -> None:
+    def _answer(self, requester: Requester, request: StoreRequest[Any], operations: Operations) -> None:
         operation = operations.get(type(request))
         if operation is None:
             raise ProtocolError("bad_payload", f"this store does not answer {type(request).__name__}")
@@ -225,9 +225,9 @@ class KeyValueStore:
             value = self._once(operation, requester, request) if is_write else operation(requester, request)
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"invalid {type(request).__name__}: {error}") from error
-        requester.channel.reply(FrameKind.VALUE, Answer(value))
+        requester.channel.reply(FrameKind.VALUE, StoreAnswer(value))
 
-    def _once(self, operation: Operation, requester: Requester, request: Request[Any]) -> Any:
+    def _once(self, operation: Operation, requester: Requester, request: StoreRequest[Any]) -> Any:
         """Run a write only once, even if it is resent because the connection broke before the answer arrived."""
         with self._changing:
             incarnation, number, answer = self._changed.get(requester.worker, (-1, 0, None))

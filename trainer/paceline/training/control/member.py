@@ -9,7 +9,7 @@ from paceline.training.control.shares import Share
 from paceline_core.errors import PacelineError
 
 
-class Status(Enum):
+class LinkState(Enum):
     """The state of a worker's connections."""
 
     AWAITED = auto()  # It has not connected yet.
@@ -19,7 +19,7 @@ class Status(Enum):
     LEFT = auto()  # It has finished.
 
 
-class Activity(StrEnum):
+class ScriptActivity(StrEnum):
     """The state of a worker's script, as /status shows it."""
 
     WAITING = "waiting"  # It has not joined with a model yet.
@@ -40,7 +40,7 @@ class Member:
     """The record of one rank, which successive processes (incarnations) may hold. Times are from time.monotonic."""
 
     # Its process and connections.
-    status: Status = Status.AWAITED
+    status: LinkState = LinkState.AWAITED
     since: float = 0.0  # When it was disconnected or declared lost.
     incarnation: int = 0  # The newest.
     has_connected: bool = False
@@ -52,7 +52,7 @@ class Member:
     has_vanished: bool = False  # Its machine stopped responding without closing a connection.
     refusal: tuple[int, PacelineError] | None = None  # An incarnation whose pushes are answered with this error.
     # Its script's progress.
-    activity: Activity = Activity.WAITING
+    activity: ScriptActivity = ScriptActivity.WAITING
     total_steps: int | None = None  # As its script has declared them.
     has_started: bool = False  # It may have done some work. In a ring, that starts once all workers have met.
     has_pushed: bool = False

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Container, Iterable
 
 from paceline.base.transport import process_port
 from paceline.base.transport.channel import Channel
-from paceline.training.control.member import Activity, Member, SnapshotAge, Status
+from paceline.training.control.member import LinkState, Member, ScriptActivity, SnapshotAge
 from paceline.training.control.shares import Share
 from paceline.training.model.signature import Signature
 from paceline_core.errors import ModelMismatch, PacelineError, PeerLost, PlaceTaken
@@ -59,7 +59,7 @@ class Membership:
         self.grace = grace
         self.members = {worker: Member() for worker in range(world_size)}
         # An index of `members`. Every waiting worker reads it on every change, so that must not scan all records.
-        self._by_status = {status: set[int]() for status in Status} | {Status.AWAITED: set(self.members)}
+        self._by_status = {status: set[int]() for status in LinkState} | {LinkState.AWAITED: set(self.members)}
         self.left_out = set[int]()  # An index of `Member.is_left_out`.
         self._training = 0  # The number of workers whose activity is TRAINING.
         self.dropped = set[int]()  # Workers that the others continue without, until a replacement joins them.
@@ -71,12 +71,12 @@ class Membership:
     @property
     def left(self) -> set[int]:
         """Return the workers that have finished."""
-        return self._with_status(Status.LEFT)
+        return self._with_status(LinkState.LEFT)
 
     @property
     def lost(self) -> set[int]:
         """Return the workers that are declared lost and have not been replaced."""
-        return self._with_status(Status.LOST)
+        return self._with_status(LinkState.LOST)
 
     @property
     def started(self) -> set[int]:
@@ -90,7 +90,7 @@ class Membership:
 
     def is_training(self, worker: int) -> bool:
         """Return True if the worker has joined, and has neither finished nor been lost."""
-        return self.members[worker].activity is Activity.TRAINING
+        return self.members[worker].activity is ScriptActivity.TRAINING
 
     def all_train(self) -> bool:
         """Return True if every worker is training."""
@@ -101,21 +101,21 @@ class Membership:
         totals = [member.total_steps or 0 for member in self.members.values()]
         return sum(totals) if all(totals) else None
 
-    def _set_activity(self, member: Member, activity: Activity) -> None:
-        self._training += (activity is Activity.TRAINING) - (member.activity is Activity.TRAINING)
+    def _set_activity(self, member: Member, activity: ScriptActivity) -> None:
+        self._training += (activity is ScriptActivity.TRAINING) - (member.activity is ScriptActivity.TRAINING)
         member.activity = activity
 
-    def _with_status(self, *statuses: Status) -> set[int]:
+    def _with_status(self, *statuses: LinkState) -> set[int]:
         with self.changed:
             return set[int]().union(*(self._by_status[status] for status in statuses))
 
-    def _longer_than(self, status: Status, seconds: float) -> list[int]:
+    def _longer_than(self, status: LinkState, seconds: float) -> list[int]:
         """Return the workers that have been disconnected or lost for at least `seconds`, the earliest first."""
         limit = time.monotonic() - seconds
         timeline = sorted((self.members[worker].since, worker) for worker in self._by_status[status])
         return [worker for since, worker in timeline if since <= limit]
 
-    def _set_status(self, worker: int, status: Status, since: float = 0.0) -> None:
+    def _set_status(self, worker: int, status: LinkState, since: float = 0.0) -> None:
         member = self.members[worker]
         self._by_status[member.status].remove(worker)
         self._by_status[status].add(worker)
@@ -177,10 +177,10 @@ class Membership:
             if not self._in_ring:
                 self.dropped.discard(worker)
                 member.has_started = True
-            has_left = member.status is Status.LEFT and not is_replacement
-            lacks_reports = member.status is Status.DISCONNECTED and member.reports == (incarnation, 0)
+            has_left = member.status is LinkState.LEFT and not is_replacement
+            lacks_reports = member.status is LinkState.DISCONNECTED and member.reports == (incarnation, 0)
             if not has_left and not lacks_reports:
-                self._set_status(worker, Status.CONNECTED)
+                self._set_status(worker, LinkState.CONNECTED)
             self.changed.notify_all()
 
     def disconnected(self, worker: int, has_vanished: bool = False) -> None:
@@ -198,8 +198,8 @@ class Membership:
             member = self.members[worker]
             known, count = member.reports
             member.reports = incarnation, (count if known == incarnation else 0) + 1
-            if member.status is Status.DISCONNECTED:
-                self._set_status(worker, Status.CONNECTED)
+            if member.status is LinkState.DISCONNECTED:
+                self._set_status(worker, LinkState.CONNECTED)
 
     def reports_closed(self, worker: int, incarnation: int, has_vanished: bool) -> None:
         """Record a closed report connection. The last one starts the grace period, or skips it if the machine vanished.
@@ -235,7 +235,7 @@ class Membership:
         with self.changed:
             member = self.members[worker]
             member.total_steps = total_steps or member.total_steps
-            self._set_activity(member, Activity.TRAINING)
+            self._set_activity(member, ScriptActivity.TRAINING)
 
     def correct_total(self, worker: int, total_steps: int) -> None:
         """Replace the number of steps that a worker declared when it joined."""
@@ -278,7 +278,7 @@ class Membership:
         """
         with self.changed:
             self.members[worker].share = Share(steps, self.members[worker].total_steps, was_replaced)
-            if not all(member.share or member.activity is Activity.LOST for member in self.members.values()):
+            if not all(member.share or member.activity is ScriptActivity.LOST for member in self.members.values()):
                 return None
             return {rank: member.share for rank, member in self.members.items() if member.share}
 
@@ -288,14 +288,14 @@ class Membership:
             member = self.members[worker]
             member.port = None
             member.is_done = is_done
-            self._set_activity(member, Activity.FINISHED)
+            self._set_activity(member, ScriptActivity.FINISHED)
 
     def announce_lost(self, worker: int, incarnation: int) -> None:
         """Show a worker as lost in /status, which is how its supervisor learns that it needs a replacement."""
         with self.changed:
             member = self.members[worker]
             member.lost = incarnation, time.monotonic()
-            self._set_activity(member, Activity.LOST)
+            self._set_activity(member, ScriptActivity.LOST)
 
     def leave_out(self, worker: int) -> None:
         """Record that the others now train without a dropped worker, whose replacement need not replay later steps."""
@@ -316,16 +316,16 @@ class Membership:
     def mark_overdue(self, worker: int) -> None:
         """Mark as overdue a worker that trained before this process started and has not reconnected in time."""
         with self.changed:
-            if self.members[worker].status in (Status.AWAITED, Status.CONNECTED):
-                self._set_status(worker, Status.DISCONNECTED, -math.inf)
+            if self.members[worker].status in (LinkState.AWAITED, LinkState.CONNECTED):
+                self._set_status(worker, LinkState.DISCONNECTED, -math.inf)
 
     def _start_grace(self, worker: int, since: float) -> None:
         member = self.members[worker]
-        if member.status in (Status.LEFT, Status.LOST):
+        if member.status in (LinkState.LEFT, LinkState.LOST):
             return
-        if member.status is Status.DISCONNECTED:
+        if member.status is LinkState.DISCONNECTED:
             since = min(since, member.since)
-        self._set_status(worker, Status.DISCONNECTED, since)
+        self._set_status(worker, LinkState.DISCONNECTED, since)
         if member.port:  # Without a port to probe, only the grace period can show that it is lost.
             self._news.set()
 
@@ -394,7 +394,7 @@ class Membership:
         """Mark a worker as finished, unless this process has been replaced."""
         with self.changed:
             if self.is_newest(worker, incarnation):
-                self._set_status(worker, Status.LEFT)
+                self._set_status(worker, LinkState.LEFT)
                 self.changed.notify_all()
 
     def away(self) -> dict[int, str]:
@@ -405,7 +405,7 @@ class Membership:
 
     def absent(self) -> set[int]:
         """Return the workers that have left or are currently lost, which nobody needs to wait for now."""
-        return self._with_status(Status.LEFT, Status.LOST)
+        return self._with_status(LinkState.LEFT, LinkState.LOST)
 
     def dispensable(self) -> set[int]:
         """Return the absent workers without which a checkpoint may be completed."""
@@ -418,7 +418,7 @@ class Membership:
         """
         with self.changed:
             dropped = list[tuple[int, int]]()
-            for worker in self._longer_than(Status.LOST, seconds):
+            for worker in self._longer_than(LinkState.LOST, seconds):
                 if worker not in self.dropped and self.world_size - len(self.dropped.difference(ready)) > minimum:
                     self.dropped.add(worker)
                     dropped.append((worker, self.incarnation(worker)))
@@ -434,9 +434,9 @@ class Membership:
             member = self.members[worker]
             self.dropped.add(worker)
             member.incarnation = max(incarnation, member.incarnation)
-            if not member.connections and member.status in (Status.AWAITED, Status.DISCONNECTED):
-                self._set_status(worker, Status.LOST, time.monotonic())
-            if member.activity is Activity.WAITING:
+            if not member.connections and member.status in (LinkState.AWAITED, LinkState.DISCONNECTED):
+                self._set_status(worker, LinkState.LOST, time.monotonic())
+            if member.activity is ScriptActivity.WAITING:
                 self.announce_lost(worker, incarnation - 1)
             self.snapshot_stored(worker, version)  # Its replacement resumes from another worker's snapshot.
             self.leave_out(worker)
@@ -449,13 +449,13 @@ class Membership:
     def awaits_replacement(self) -> bool:
         """Return True if a worker is disconnected and may still reconnect or be replaced."""
         with self.changed:
-            return bool(self._with_status(Status.DISCONNECTED, Status.LOST) - self.dropped)
+            return bool(self._with_status(LinkState.DISCONNECTED, LinkState.LOST) - self.dropped)
 
     def presence(self, seconds: float) -> tuple[set[int], set[int]]:
         """Return the workers that may make further steps, and those that are lost or disconnected for `seconds`."""
         with self.changed:
             limit = time.monotonic() - seconds
-            absent = self.lost | {w for w in self._by_status[Status.DISCONNECTED] if self.members[w].since < limit}
+            absent = self.lost | {w for w in self._by_status[LinkState.DISCONNECTED] if self.members[w].since < limit}
             return self.members.keys() - self.left - absent, absent
 
     def is_cut_off(self) -> bool:
@@ -479,7 +479,7 @@ class Membership:
         alive = self._probe_processes()
         expired = []
         with self.changed:
-            for worker in self._longer_than(Status.DISCONNECTED, 0.0):
+            for worker in self._longer_than(LinkState.DISCONNECTED, 0.0):
                 member = self.members[worker]
                 grace = self.grace
                 if worker in at_once and (member.has_exited or (alive.get(worker) is False and not member.connections)):
@@ -489,7 +489,7 @@ class Membership:
                 if member.since <= time.monotonic() - grace and not is_training(worker, member.since):
                     member.port = None
                     member.has_exited = False
-                    self._set_status(worker, Status.LOST, time.monotonic())
+                    self._set_status(worker, LinkState.LOST, time.monotonic())
                     expired.append(worker)
             self.changed.notify_all()
         return expired
@@ -498,7 +498,7 @@ class Membership:
         """Probe the ports of disconnected workers, and return whether each process is alive, where that is known."""
         now = time.monotonic()
         alive = dict[int, bool]()
-        for worker in self._with_status(Status.DISCONNECTED):
+        for worker in self._with_status(LinkState.DISCONNECTED):
             member = self.members[worker]
             if (port := member.port) is None:
                 continue
@@ -529,7 +529,7 @@ class Membership:
     def finished(self) -> bool:
         """Return True if no worker is left to serve or to wait for. Raises PeerLost if all were lost."""
         with self.changed:
-            lost = set(self._longer_than(Status.LOST, self.timeout if self.replaced else 0)) - self.dropped
+            lost = set(self._longer_than(LinkState.LOST, self.timeout if self.replaced else 0)) - self.dropped
             if len(lost) == self.world_size:
                 raise PeerLost(f"every worker was lost; {SILENT_END}")
             return len(lost | self.left) == self.world_size

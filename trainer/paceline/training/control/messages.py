@@ -44,7 +44,7 @@ class Checksums(Message, frozen=True):
     sums: dict[str, int]
 
 
-class Report(Message, frozen=True):
+class StepsReport(Message, frozen=True):
     """A message with the steps and values that a worker has measured since its last report."""
 
     steps: list[ReportedStep] = msgspec.field(name="rows")

@@ -12,7 +12,7 @@ from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.training.checkpoint.record import CheckpointRecord
 from paceline.training.control import worker_loss
 from paceline.training.control.finiteness_record import FinitenessRecord, GradientReports
-from paceline.training.control.member import Activity
+from paceline.training.control.member import ScriptActivity
 from paceline.training.control.membership import Membership
 from paceline.training.control.shares import check_shares
 from paceline.training.control.snapshot_store import SnapshotStore
@@ -115,7 +115,9 @@ class ControlPlane:
     def check_finite(self) -> None:
         """Raise NotFinite if a non-finite loss, gradient or weight must fail the training under the spec."""
         members = self.membership.members
-        self.finiteness.check(worker for worker, member in members.items() if member.activity is Activity.TRAINING)
+        self.finiteness.check(
+            worker for worker, member in members.items() if member.activity is ScriptActivity.TRAINING
+        )
 
     def record_share(self, worker: int, steps: int, was_replaced: bool) -> None:
         """Record a finished worker's step count.

@@ -37,7 +37,7 @@ from paceline.training.checkpoint.storage.checkpoint_folder import reason
 from paceline.training.control import divergence, worker_loss
 from paceline.training.control.checkpoint_controller import CheckpointController
 from paceline.training.control.checksum_comparison import ChecksumComparison
-from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, Report, ReportHello, ServerTime
+from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, ReportHello, ServerTime, StepsReport
 from paceline.training.control.plane import ControlPlane
 from paceline.training.control.snapshot_store import ANY
 from paceline.training.control.worker_loss import Admission
@@ -146,7 +146,7 @@ class ReportServer:
                 case FrameKind.SNAPSHOT | FrameKind.KEPT:
                     self._take_state(channel, header)
                 case FrameKind.REPORT:
-                    self._take_report(header, channel.message(header, Report))
+                    self._take_report(header, channel.message(header, StepsReport))
                     channel.reply(FrameKind.READY)
                 case FrameKind.LEAVE:
                     self._take_leave(channel, header, channel.message(header, Leave))
@@ -209,7 +209,7 @@ class ReportServer:
         other = self._snapshot_source(worker)
         return self._snapshots.of(other, incarnation if other == worker else ANY, self._updates(worker))
 
-    def _take_report(self, header: Header, report: Report) -> None:
+    def _take_report(self, header: Header, report: StepsReport) -> None:
         """Count a report once, however often it is resent."""
         if header.step < 1:
             raise ProtocolError("bad_step", "reports are counted from 1")
@@ -239,7 +239,7 @@ class ReportServer:
         except NotFinite as error:
             self._fail(error)
 
-    def _count(self, worker: int, report: Report) -> None:
+    def _count(self, worker: int, report: StepsReport) -> None:
         rows = [row.sanitized() for row in report.steps]
         facts = received_facts(report.facts)
         finiteness = self._plane.finiteness

@@ -7,10 +7,10 @@ import msgspec
 from msgspec.structs import replace
 
 from paceline.training.control import worker_loss
-from paceline.training.control.member import Activity, Member
+from paceline.training.control.member import Member, ScriptActivity
 from paceline.training.control.plane import ControlPlane
 from paceline.training.control.worker_loss import Situation
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin, Unsaved
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin, Unsaved
 from paceline_core.diagnosis.findings import Finding, names
 from paceline_core.failures.states import Explanation
 from paceline_core.reporting.number_ranges import ranges
@@ -29,7 +29,7 @@ def current(plane: ControlPlane, stall: StallStatus | None = None, explanation: 
     away = plane.absent
     for entry in status.workers:
         _fill_worker(entry, plane.membership.members[entry.worker], situation, entry.worker in away)
-    status.missing = tuple(entry.worker for entry in status.workers if entry.state == Activity.WAITING)
+    status.missing = tuple(entry.worker for entry in status.workers if entry.state == ScriptActivity.WAITING)
     status.level = str(plane.metrics.level)
     status.updates_a_second = plane.history.updates_a_second
     status.finished = finished
@@ -59,7 +59,7 @@ def _of_distributed(measured: AttemptProgress, status: Status, is_ring: bool) ->
         seconds = min(seconds, max(0.0, time.time() - saves.time))
     return replace(
         measured,
-        origin=str(Origin.RESUMED if first_step else Origin.STARTED_OVER),
+        origin=str(StepOrigin.RESUMED if first_step else StepOrigin.STARTED_OVER),
         first_step=first_step,
         resumed_from=first_step,
         step=step,
@@ -123,12 +123,12 @@ def _fill_worker(entry: WorkerStatus, member: Member, situation: Situation, is_a
     """Set the fields of a worker's entry that come from its record."""
     activity = member.activity
     snapshot = member.snapshot
-    if activity is Activity.LOST and member.lost is not None:
+    if activity is ScriptActivity.LOST and member.lost is not None:
         incarnation, since = member.lost
         entry.lost = LostWorker(incarnation, round(time.monotonic() - since, 3))
     entry.state = str(activity)
-    entry.away = is_away and activity is Activity.TRAINING
-    entry.done = (member.is_done and activity is Activity.FINISHED) or member.is_dispensable
+    entry.away = is_away and activity is ScriptActivity.TRAINING
+    entry.done = (member.is_done and activity is ScriptActivity.FINISHED) or member.is_dispensable
     entry.total_steps = member.total_steps or entry.total_steps
     if worker_loss.can_resume(member, situation):
         entry.kept_step = snapshot.step if snapshot else 0

@@ -19,7 +19,7 @@ Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Value = Annotated[str, msgspec.Meta(max_length=VALUE_LIMIT)]
 
 
-class Request(Message, Generic[T], frozen=True, tag_field="op"):
+class StoreRequest(Message, Generic[T], frozen=True, tag_field="op"):
     """A request to the store."""
 
     def parse_answer(self, value: object) -> T:
@@ -28,7 +28,7 @@ class Request(Message, Generic[T], frozen=True, tag_field="op"):
         return answer
 
 
-class Answer(Message, frozen=True):
+class StoreAnswer(Message, frozen=True):
     """One frame of an answer. If `more` is True, the value is a list that continues in the next frame."""
 
     value: Any
@@ -38,41 +38,41 @@ class Answer(Message, frozen=True):
 # The operations of a torch.distributed store.
 
 
-class SetKey(Request[None], frozen=True, tag="set"):
+class SetKey(StoreRequest[None], frozen=True, tag="set"):
     """A request to set a key."""
 
     key: str
     value: bytes
 
 
-class GetKeys(Request[list[bytes]], frozen=True, tag="get"):
+class GetKeys(StoreRequest[list[bytes]], frozen=True, tag="get"):
     """A request to wait for keys. The answer has the values of as many of the first keys as fit into a frame."""
 
     keys: list[str]
     timeout: Seconds | None = None
 
 
-class WaitForKeys(Request[None], frozen=True, tag="wait"):
+class WaitForKeys(StoreRequest[None], frozen=True, tag="wait"):
     """A request to wait until all keys are set."""
 
     keys: list[str]
     timeout: Seconds | None = None
 
 
-class CheckKeys(Request[bool], frozen=True, tag="check"):
+class CheckKeys(StoreRequest[bool], frozen=True, tag="check"):
     """A request to check keys without waiting. The answer is True if all are set."""
 
     keys: list[str]
 
 
-class AddToKey(Request[int], frozen=True, tag="add"):
+class AddToKey(StoreRequest[int], frozen=True, tag="add"):
     """A request to add to a counter. The answer is the counter's new value."""
 
     key: str
     amount: int
 
 
-class CompareAndSet(Request[bytes], frozen=True, tag="compare_set"):
+class CompareAndSet(StoreRequest[bytes], frozen=True, tag="compare_set"):
     """A request to set a key if it has the expected value. The answer is the resulting value."""
 
     key: str
@@ -80,20 +80,20 @@ class CompareAndSet(Request[bytes], frozen=True, tag="compare_set"):
     desired: bytes
 
 
-class DeleteKey(Request[bool], frozen=True, tag="delete"):
+class DeleteKey(StoreRequest[bool], frozen=True, tag="delete"):
     """A request to remove a key. The answer is True if the key existed."""
 
     key: str
 
 
-class CountKeys(Request[int], frozen=True, tag="count"):
+class CountKeys(StoreRequest[int], frozen=True, tag="count"):
     """A request for the number of keys."""
 
 
 # Values on which the workers must agree.
 
 
-class FirstValue(Request[str], frozen=True, tag="first"):
+class FirstValue(StoreRequest[str], frozen=True, tag="first"):
     """A request for the first value that worker 0 sent under a name."""
 
     name: str
@@ -101,7 +101,7 @@ class FirstValue(Request[str], frozen=True, tag="first"):
     waits_for: str = ""  # The call in which worker 0 sends it, for an error message.
 
 
-class CompareText(Request[int | None], frozen=True, tag="agree"):
+class CompareText(StoreRequest[int | None], frozen=True, tag="agree"):
     """A request to compare a text with the other workers' texts of the same name, without waiting for them.
 
     The answer is a worker whose text differs, if there is one.
@@ -114,7 +114,7 @@ class CompareText(Request[int | None], frozen=True, tag="agree"):
 # Collectives, and what a worker declares about itself.
 
 
-class Gather(Request[list[str]], frozen=True, tag="gather"):
+class Gather(StoreRequest[list[str]], frozen=True, tag="gather"):
     """A request to gather one value from every worker. The answer lists the values in rank order."""
 
     call: int  # Counted from 1 in each process.
@@ -126,15 +126,15 @@ class Gather(Request[list[str]], frozen=True, tag="gather"):
     is_clear: bool  # Another process would give this position the same name.
 
 
-class LeaveStore(Request[None], frozen=True, tag="leave"):
+class LeaveStore(StoreRequest[None], frozen=True, tag="leave"):
     """A request to mark a worker as finished, if its script has used the store but never distributed a model."""
 
 
-class GpuUnused(Request[None], frozen=True, tag="gpu_unused"):
+class GpuUnused(StoreRequest[None], frozen=True, tag="gpu_unused"):
     """A notice that this worker trains on the CPU, although it was given a GPU."""
 
 
-class Irreplaceable(Request[None], frozen=True, tag="irreplaceable"):
+class Irreplaceable(StoreRequest[None], frozen=True, tag="irreplaceable"):
     """A notice that the loss of this worker must restart the whole training."""
 
     reason: str = ""
@@ -150,7 +150,7 @@ class CheckpointState(Message, frozen=True):
     saved: int  # The step of the newest complete one, or 0.
 
 
-class AwaitCheckpoint(Request[CheckpointState], frozen=True, tag="ending"):
+class AwaitCheckpoint(StoreRequest[CheckpointState], frozen=True, tag="ending"):
     """A request for the state of the checkpoint for which this worker has sent its snapshot.
 
     With step 0 and `ends` set, it requests a new checkpoint.
@@ -169,23 +169,23 @@ class AfterStep(Message, frozen=True):
     meet: bool  # A worker is waiting to join, so the ring is rebuilt.
 
 
-class StepEnded(Request[AfterStep], frozen=True, tag="save"):
+class StepEnded(StoreRequest[AfterStep], frozen=True, tag="save"):
     """A request for the coordinator's instructions after a step."""
 
     step: int
 
 
-class PartSaved(Request[None], frozen=True, tag="saved"):
+class PartSaved(StoreRequest[None], frozen=True, tag="saved"):
     """A report on this worker's part of a checkpoint."""
 
     part: PartReport
 
 
-class ResumeLocation(Request[str | None], frozen=True, tag="resume"):
+class ResumeLocation(StoreRequest[str | None], frozen=True, tag="resume"):
     """A request for the location of the checkpoint that the training resumes from."""
 
 
-class AwaitRestore(Request[bool], frozen=True, tag="restored"):
+class AwaitRestore(StoreRequest[bool], frozen=True, tag="restored"):
     """A request to wait briefly until all workers have read their shares of an optimizer group's checkpoint.
 
     The answer is True if this worker can continue.
@@ -197,7 +197,7 @@ class AwaitRestore(Request[bool], frozen=True, tag="restored"):
 # Forming and repairing a ring.
 
 
-class Meet(Request[None], frozen=True, tag="meet"):
+class Meet(StoreRequest[None], frozen=True, tag="meet"):
     """A request to wait until every worker has started.
 
     `native` means that the script uses torch.distributed itself.
@@ -206,18 +206,18 @@ class Meet(Request[None], frozen=True, tag="meet"):
     native: bool = False
 
 
-class IsReplacement(Request[bool], frozen=True, tag="takes_place"):
+class IsReplacement(StoreRequest[bool], frozen=True, tag="takes_place"):
     """A request whose answer is True if this process replaces a lost worker."""
 
 
-class RingBroken(Request[None], frozen=True, tag="broken"):
+class RingBroken(StoreRequest[None], frozen=True, tag="broken"):
     """A report that the ring broke in a step. `too_late` means that this worker timed out."""
 
     step: int
     too_late: bool
 
 
-class NonFiniteStep(Request[None], frozen=True, tag="gradients"):
+class NonFiniteStep(StoreRequest[None], frozen=True, tag="gradients"):
     """A report of a step whose mean gradient is not finite. It is answered once all workers have reported."""
 
     group: Group = msgspec.field(name="pair")
@@ -234,7 +234,7 @@ class NewRing(Message, frozen=True):
     snapshot_source: int | None = None  # The member whose snapshot this worker resumes from, if not its own.
 
 
-class Regroup(Request[NewRing | None], frozen=True, tag="regroup"):
+class Regroup(StoreRequest[NewRing | None], frozen=True, tag="regroup"):
     """A request to wait for the other workers to rebuild the ring as the generation after `before`.
 
     The answer is None while they are still training.
@@ -245,10 +245,10 @@ class Regroup(Request[NewRing | None], frozen=True, tag="regroup"):
     position: dict[str, Any] | None = msgspec.field(name="told")
 
 
-REQUESTS = {kind.__struct_config__.tag: kind for kind in Request.__subclasses__()}
+REQUESTS = {kind.__struct_config__.tag: kind for kind in StoreRequest.__subclasses__()}
 
 
-def parse_request(payload: dict[str, Any]) -> Request[Any]:
+def parse_request(payload: dict[str, Any]) -> StoreRequest[Any]:
     """Parse the payload of a STORE frame. Raises ProtocolError."""
     operation = str(payload.get("op"))
     if operation not in REQUESTS:

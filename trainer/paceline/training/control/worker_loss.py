@@ -10,7 +10,7 @@
 5. If no replacement arrives, `poll` drops the worker as far as workers.minReplicas allows, and otherwise fails the
    training at the startup timeout.
 
-Everything above `Topology` is pure.
+Everything above `LossHandling` is pure.
 """
 
 import logging
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Protocol
 
-from paceline.training.control.member import Activity, Member
+from paceline.training.control.member import Member, ScriptActivity
 from paceline.training.control.membership import SILENT_END, Membership
 from paceline_core.errors import PeerLost
 from paceline_core.knobs import Knobs
@@ -85,7 +85,7 @@ def can_resume(member: Member, situation: Situation) -> bool:
     if not member.has_started or has_done_nothing(member, situation):
         return True
     snapshot = member.snapshot
-    if snapshot is None or member.activity is Activity.FINISHED:
+    if snapshot is None or member.activity is ScriptActivity.FINISHED:
         return False
     if member.is_left_out:  # Its replay stopped growing when it was dropped.
         return True
@@ -128,7 +128,7 @@ def lost(worker: int) -> PeerLost:
     return PeerLost(f"worker-{worker} was lost: its connections broke and it did not come back; {SILENT_END}")
 
 
-class Topology(Protocol):
+class LossHandling(Protocol):
     """The interface for the parts of handling a lost worker that differ between parameter servers and a ring."""
 
     def newly_lost(self) -> list[int]:
@@ -144,7 +144,7 @@ class Topology(Protocol):
         """Have the others continue without lost workers while `minimum` remain, and return those that were dropped."""
 
 
-def poll(membership: Membership, situation: Callable[[], Situation], topology: Topology) -> None:
+def poll(membership: Membership, situation: Callable[[], Situation], topology: LossHandling) -> None:
     """Handle lost workers. The server's main thread calls this regularly. Raises PeerLost to restart all."""
     knobs = situation().knobs
     for worker in topology.newly_lost():

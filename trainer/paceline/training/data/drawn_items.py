@@ -29,7 +29,7 @@ LENGTHS_REMOVED = (
 )
 
 
-class Order:
+class SampleOrder:
     """The order of one epoch's samples, which all workers share. It is drawn lazily, because a sampler may be infinite.
 
     The newest items are kept, so that resharding does not have to draw the order again. Shuffling a million indices
@@ -75,7 +75,7 @@ class DrawnItems(Sampler[Any]):
         self.before = 0  # Items to skip at the start.
         self.rest = WHOLE  # The part of the order that is sharded.
         # The order and remainder of the newest iteration.
-        self._order = Order(-1, iter(()))
+        self._order = SampleOrder(-1, iter(()))
         self._started_with = WHOLE
 
     def select(self, epoch: int, before: int, rest: Remainder) -> None:
@@ -114,7 +114,7 @@ class DrawnItems(Sampler[Any]):
     def __iter__(self) -> Iterator[Any]:
         is_resharded = self._order.epoch == self.epoch and self.rest != self._started_with
         if not is_resharded or self.rest.first < self._order.first:
-            self._order = Order(self.epoch, self._grouped(self._draw(self.epoch, self.rest.first)))
+            self._order = SampleOrder(self.epoch, self._grouped(self._draw(self.epoch, self.rest.first)))
         self._started_with = self.rest
         rest = self.rest.of(self._order, self._order.first)
         division = self._data_set.division

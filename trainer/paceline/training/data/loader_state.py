@@ -24,7 +24,7 @@ _END = object()
 
 
 @dataclass(frozen=True, kw_only=True)
-class LoaderState:
+class SavedLoaderState:
     """A loader's state after it had yielded `read` batches of an epoch. The field names are in checkpoints."""
 
     epoch: int
@@ -43,7 +43,7 @@ def is_stateful(loader: object) -> bool:
     return all(callable(getattr(loader, method, None)) for method in ("state_dict", "load_state_dict"))
 
 
-class Reading:
+class LoaderReading:
     """One iteration over a loader. It uses the shared random state `common`, or the script's state if that is None."""
 
     def __init__(self, loader: Any, epoch: int, common: CommonRandom | None, share: tuple[int, int] | None) -> None:
@@ -58,7 +58,7 @@ class Reading:
         self._has_fetched = False
         self._may_be_at_end = False  # The loader got the state of an exhausted iteration.
 
-    def start(self, saved: LoaderState | None) -> None:
+    def start(self, saved: SavedLoaderState | None) -> None:
         """Start the iteration: at the beginning, at a state within its epoch, or after a state of an earlier one."""
         with self._drawing(), surviving_sigterm(self.loader):
             if saved is not None and saved.has_ended:
@@ -86,12 +86,12 @@ class Reading:
             self.read += 1
             yield batch
 
-    def state(self, has_ended: bool) -> LoaderState:
+    def state(self, has_ended: bool) -> SavedLoaderState:
         """Copy the loader's state. Raises TypeError if it is not plain data."""
         with self._drawing():
             state_dict = self.loader.state_dict()
         state_values.check(state_dict)
-        return LoaderState(
+        return SavedLoaderState(
             epoch=self.epoch,
             read=self.read,
             has_ended=has_ended,
@@ -101,7 +101,7 @@ class Reading:
             random=None if self._common is None or has_ended else self._common.state(),
         )
 
-    def _load_ended(self, saved: LoaderState) -> None:
+    def _load_ended(self, saved: SavedLoaderState) -> None:
         """Load the state that an earlier epoch ended with, and leave the random state of this epoch untouched.
 
         Loaders such as torchdata's apply a state only at their next use, and would continue the iteration that it was
@@ -131,18 +131,18 @@ class LoaderStates:
     def __init__(self, is_enabled: bool) -> None:
         self.is_enabled = is_enabled
         self.last_length = 0  # The batches that the loader had yielded when its last iteration ended.
-        self._saved: list[LoaderState] = []  # From the snapshot, until one is loaded.
-        self._ended: dict[int, LoaderState] = {}  # By epoch.
-        self._open: list[Reading] = []
+        self._saved: list[SavedLoaderState] = []  # From the snapshot, until one is loaded.
+        self._ended: dict[int, SavedLoaderState] = {}  # By epoch.
+        self._open: list[LoaderReading] = []
 
     def restore(self, stored: Sequence[Mapping[str, Any]]) -> None:
         """Resume from the result of `stored`."""
-        self._saved = [LoaderState(**each) for each in stored]
+        self._saved = [SavedLoaderState(**each) for each in stored]
 
     def stored(self, position: DataPosition) -> list[dict[str, Any]]:
         """Return the loader states from which `position` can be reached, the nearest first."""
         if self._saved:
-            states: list[LoaderState | None] = [*self._saved]
+            states: list[SavedLoaderState | None] = [*self._saved]
         elif position.given is None:
             states = [self._ended.get(position.epoch)]
         else:
@@ -164,12 +164,12 @@ class LoaderStates:
         `share` is set if the loader has only this worker's data. `on_first_batch` gets the epoch's first batch, unless
         the loader resumes after it.
         """
-        reading = Reading(loader, epoch, common, None if share is None else (share.index, share.workers))
+        reading = LoaderReading(loader, epoch, common, None if share is None else (share.index, share.workers))
         batches = self._read(reading, skip, on_first_batch)
         next(batches)
         return batches
 
-    def _read(self, reading: Reading, skip: int, on_first_batch: Callable[[Any], None]) -> Generator[Any]:
+    def _read(self, reading: LoaderReading, skip: int, on_first_batch: Callable[[Any], None]) -> Generator[Any]:
         """Yield None once the batches are skipped, and then the rest."""
         for other in self._open:
             other.is_interrupted = other.is_interrupted or other.loader is reading.loader
@@ -199,13 +199,13 @@ class LoaderStates:
                 self._ended[reading.epoch] = state
                 self._ended = {epoch: self._ended[epoch] for epoch in sorted(self._ended)[-KEPT_EPOCHS:]}
 
-    def _take_saved(self, reading: Reading, skip: int) -> LoaderState | None:
+    def _take_saved(self, reading: LoaderReading, skip: int) -> SavedLoaderState | None:
         """Return the latest saved state from which batch `skip` of this epoch can be reached, or None.
 
         The saved states are discarded once one is used or the position has passed them.
         """
 
-        def is_usable(state: LoaderState) -> bool:
+        def is_usable(state: SavedLoaderState) -> bool:
             is_before = (
                 state.epoch < reading.epoch if state.has_ended else state.epoch == reading.epoch and state.read <= skip
             )
@@ -217,7 +217,7 @@ class LoaderStates:
             self._saved = []
         return found
 
-    def _capture(self, reading: Reading, has_ended: bool) -> LoaderState | None:
+    def _capture(self, reading: LoaderReading, has_ended: bool) -> SavedLoaderState | None:
         if not self.is_enabled:
             return None
         try:
@@ -229,7 +229,7 @@ class LoaderStates:
             return None
 
 
-def _is_midway(reading: Reading) -> bool:
+def _is_midway(reading: LoaderReading) -> bool:
     """Return True if the loader is partway through this iteration.
 
     After the last batch, its state may already belong to the next epoch.

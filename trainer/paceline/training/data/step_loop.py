@@ -47,7 +47,7 @@ class StandaloneSteps:
 
 
 @dataclass
-class Progress:
+class LoopProgress:
     """The progress of the consecutive paceline.steps loops over one dataset.
 
     Each loop is identified by its first epoch.
@@ -83,9 +83,9 @@ class StepCounts:
 
     def state_dict(self) -> dict[str, Any]:
         """Return each dataset's progress."""
-        found = {dataset: Progress(ended) for dataset, ended in self._ended.items()}
+        found = {dataset: LoopProgress(ended) for dataset, ended in self._ended.items()}
         for dataset, loop in self._open.items():
-            found[dataset] = Progress(self._ended.get(dataset, {}), loop.first_epoch, loop.completed)
+            found[dataset] = LoopProgress(self._ended.get(dataset, {}), loop.first_epoch, loop.completed)
         return {str(dataset): progress.to_stored() for dataset, progress in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -105,7 +105,7 @@ class StepLoop:
         loader: ShardedLoader,
         total: int,
         counts: StepCounts,
-        saved: Callable[[], Progress],
+        saved: Callable[[], LoopProgress],
         running: Callable[[], AbstractContextManager[None]],
         on_leave: Callable[[], None],
     ) -> None:

@@ -20,7 +20,7 @@ PLACEMENTS = "DCP_SHARDING_INFO"
 WORKERS = "workers"  # In the metadata of final weights: the number of files.
 
 
-class Placement(msgspec.Struct, frozen=True):
+class ChunkPlacement(msgspec.Struct, frozen=True):
     """The position of a chunk in its whole tensor, and that tensor's names in the model's state dict."""
 
     saved_offsets: tuple[int, ...]
@@ -28,7 +28,7 @@ class Placement(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
 
 
-def metadata(placements: Mapping[str, Placement]) -> dict[str, str]:
+def metadata(placements: Mapping[str, ChunkPlacement]) -> dict[str, str]:
     """Return the metadata of a file with these chunks."""
     return {PLACEMENTS: msgspec.json.encode(placements).decode()}
 
@@ -42,7 +42,7 @@ def join(files: Iterable[Path], target: Path) -> int:
     chunks: dict[str, dict[tuple[int, ...], StoredTensor]] = {}
     for path in files:
         tensors, stored = safetensors_files.contents(path)
-        for key, placement in msgspec.json.decode(stored.get(PLACEMENTS, ""), type=dict[str, Placement]).items():
+        for key, placement in msgspec.json.decode(stored.get(PLACEMENTS, ""), type=dict[str, ChunkPlacement]).items():
             for name in placement.names:
                 infos[name] = replace(tensors[key].info, name=name, shape=placement.shape)
                 chunks.setdefault(name, {}).setdefault(placement.saved_offsets, tensors[key])

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from paceline_core.updates.buckets import Parameter, ShardPlan, plan
+from paceline_core.updates.buckets import ParameterSize, ShardPlan, plan
 
 ITEM_BYTES = {
     **dict.fromkeys(("bool", "uint8", "int8", "float8_e4m3fn", "float8_e5m2"), 1),
@@ -113,7 +113,9 @@ class Signature:
 
     def plan(self, shards: int, bucket_bytes: int) -> tuple[ShardPlan, ...]:
         """Return the partitioning of the parameters across the shards."""
-        return plan([Parameter(p.name, p.numel, ITEM_BYTES[p.dtype]) for p in self.parameters], shards, bucket_bytes)
+        return plan(
+            [ParameterSize(p.name, p.numel, ITEM_BYTES[p.dtype]) for p in self.parameters], shards, bucket_bytes
+        )
 
     def difference(self, other: "Signature", ignore_values: bool = False) -> str | None:
         """Describe the first way in which `other` differs, or return None if the signatures match.

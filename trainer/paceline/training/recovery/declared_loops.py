@@ -8,14 +8,14 @@ from paceline.training.data import step_loop
 from paceline.training.data.epoch_range import EpochRange
 from paceline.training.data.sharded_loader import ShardedLoader
 from paceline.training.data.step_loop import StepCounts, StepLoop
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 
 
 class DeclaredLoops:
     """The paceline.epochs and paceline.steps loops of one script. `on_complete` is called when one runs to its end."""
 
-    def __init__(self, script: ScriptState, resume: Callable[[], Resume], on_complete: Callable[[], None]) -> None:
+    def __init__(self, script: ScriptState, resume: Callable[[], ResumeState], on_complete: Callable[[], None]) -> None:
         self._script = script
         self._resume = resume
         self._on_complete = on_complete

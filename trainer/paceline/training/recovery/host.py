@@ -31,7 +31,7 @@ class OptimizerGroup(Protocol):
         """Return the optimizer state that the script has loaded and the servers do not have yet, by parameter."""
 
 
-class Rounds(Protocol):
+class LocalRoundState(Protocol):
     """The interface to a worker's local-step state between exchanges, which the servers do not have."""
 
     @property
@@ -63,10 +63,10 @@ class Repair(Protocol):
 
 
 class ResumeHost:
-    """The interface that `Resume` calls on a backend. The base class itself is for a worker that takes no snapshots."""
+    """The interface that `ResumeState` calls on a backend. The base class is for a worker without snapshots."""
 
     groups: Sequence[OptimizerGroup] = ()
-    rounds: Rounds | None = None  # Set with local steps.
+    rounds: LocalRoundState | None = None  # Set with local steps.
     repair: Repair | None = None  # Set in a ring with a whole model.
     is_exact = True  # A resumed run must produce the same weights as an undisturbed one.
     learner_size = 1

@@ -2,11 +2,11 @@
 
 A Python loop cannot be saved, so a resumed script runs from its first line again. Paceline sees only the calls that the
 script makes: it registers objects, requests batches and steps optimizers. The loaders and the backend report those
-calls to `Resume`, in the training thread.
+calls to `ResumeState`, in the training thread.
 
 A snapshot holds one worker's data position, random state and registered objects at a request for a batch. After a
 restart, the loaders skip epochs and batches until they reach that position. Only then is the snapshot applied, because
-the code on the way there may draw random numbers or change the objects. `Phase` lists these stages.
+the code on the way there may draw random numbers or change the objects. `ResumePhase` lists these stages.
 
 The replacement of a single worker starts from a snapshot that can be older than the weights, because the others have
 trained on. It then *replays* the steps since the snapshot: the script runs them, but their updates are not applied
@@ -77,7 +77,7 @@ NOT_RESTORED_YET = (
 log = logging.getLogger("paceline")
 
 
-class Phase(Enum):
+class ResumePhase(Enum):
     """A phase of resuming. A worker passes through the phases in this order, and may skip any."""
 
     FRESH = auto()  # No snapshot was restored, and no step has been made.
@@ -88,10 +88,10 @@ class Phase(Enum):
     LIVE = auto()
 
 
-UNRESTORED = frozenset({Phase.RESTORING, Phase.SEEKING, Phase.AWAITING_ITERATION})
+UNRESTORED = frozenset({ResumePhase.RESTORING, ResumePhase.SEEKING, ResumePhase.AWAITING_ITERATION})
 
 
-class Resume:
+class ResumeState:
     """One worker's resume state. The loaders and the backend report to it what the script does.
 
     `hold` is called after the snapshot for a checkpoint is sent, and blocks if the training ends with that checkpoint.
@@ -102,7 +102,7 @@ class Resume:
         self._loop = script.loop
         self._host = host
         self._hold = hold
-        self._phase = Phase.FRESH
+        self._phase = ResumePhase.FRESH
         self._schedule = SnapshotSchedule(self._loop.data_sets.division.workers)
         self.snapshot: WorkerSnapshot | None = None  # The one that this process started from.
         self._has_position = False  # The snapshot has a data position to seek to.
@@ -117,10 +117,10 @@ class Resume:
         self._warn_once = script_warnings.WarnOnce()
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> ResumePhase:
         """Return the current phase."""
-        is_replaying = self._phase is Phase.LIVE and any(group.steps_to_replay for group in self._host.groups)
-        return Phase.REPLAYING if is_replaying else self._phase
+        is_replaying = self._phase is ResumePhase.LIVE and any(group.steps_to_replay for group in self._host.groups)
+        return ResumePhase.REPLAYING if is_replaying else self._phase
 
     @property
     def is_before_position(self) -> bool:
@@ -130,7 +130,7 @@ class Resume:
     @property
     def is_repeating(self) -> bool:
         """Return True while the script repeats work that is done, including the code after the last replayed step."""
-        return self.is_before_position or self.phase is Phase.REPLAYING or self._follows_replayed_step
+        return self.is_before_position or self.phase is ResumePhase.REPLAYING or self._follows_replayed_step
 
     @property
     def would_end_early(self) -> bool:
@@ -138,7 +138,7 @@ class Resume:
 
         A script that counts its own steps is exempt, because it may have none left.
         """
-        return self._phase is Phase.SEEKING and not self.script_counts_steps
+        return self._phase is ResumePhase.SEEKING and not self.script_counts_steps
 
     # Restoring.
 
@@ -159,9 +159,9 @@ class Resume:
             leading = next(looped, None)
         self._has_position = leading in snapshot.positions
         if not any(snapshot.steps) or self._script.framework is not None:
-            self._phase = Phase.AWAITING_ITERATION
+            self._phase = ResumePhase.AWAITING_ITERATION
         else:
-            self._phase = Phase.SEEKING if self._has_position else Phase.RESTORING
+            self._phase = ResumePhase.SEEKING if self._has_position else ResumePhase.RESTORING
         self._loop.data_sets.restore_loader_states(snapshot.loader_states or {})
         self._loop.data_sets.seek(positions, leading)
 
@@ -178,17 +178,19 @@ class Resume:
         self.script_counts_steps = True
         return self._completed_steps()
 
-    def step_progress(self, dataset: int) -> step_loop.Progress:
+    def step_progress(self, dataset: int) -> step_loop.LoopProgress:
         """Return the saved progress from which paceline.steps() resumes in a dataset.
 
         A snapshot from another kind of loop provides only a step count.
         """
         if self.snapshot is None or not self.is_before_position or dataset not in self.snapshot.positions:
-            return step_loop.Progress()
+            return step_loop.LoopProgress()
         saved = self.snapshot.objects.get(step_loop.NAME, {}).get(str(dataset))
         if not saved:
-            return step_loop.Progress(steps=self._completed_steps())
-        return step_loop.Progress(**saved, is_left=bool(self.snapshot.stops_loop) and self.snapshot.epoch_loop is None)
+            return step_loop.LoopProgress(steps=self._completed_steps())
+        return step_loop.LoopProgress(
+            **saved, is_left=bool(self.snapshot.stops_loop) and self.snapshot.epoch_loop is None
+        )
 
     def check_group(self, group: int) -> None:
         """Raise ModelMismatch if the script distributes an optimizer that it did not have at the snapshot."""
@@ -200,7 +202,7 @@ class Resume:
 
     def object_added(self) -> None:
         """Restore a newly distributed optimizer or registered object, unless that has to wait for the data."""
-        if self.snapshot is not None and self._phase is Phase.RESTORING:
+        if self.snapshot is not None and self._phase is ResumePhase.RESTORING:
             self._apply(self.snapshot)
         elif self.snapshot is not None and self._at_restore is not None and not self._is_compared:
             self._claim(self.snapshot, self._at_restore)
@@ -246,7 +248,7 @@ class Resume:
         """Restore the snapshot now that the data is at its position, or when the next iteration starts."""
         if self.snapshot is not None and self._phase in UNRESTORED:
             if self.snapshot.between_iterations:
-                self._phase = Phase.AWAITING_ITERATION
+                self._phase = ResumePhase.AWAITING_ITERATION
                 return
             self._restore(self.snapshot)
         self._loop.position_reached()
@@ -269,7 +271,7 @@ class Resume:
             self._script.spacings.batch_requested(dataset, iteration)
         if request.follows_first_step:
             self._schedule.request()  # A lost server cannot be restored from the initial snapshot.
-        if self.snapshot is not None and self._phase is Phase.AWAITING_ITERATION and iteration is None:
+        if self.snapshot is not None and self._phase is ResumePhase.AWAITING_ITERATION and iteration is None:
             if self.snapshot.epoch_loop is None or dataset == self.snapshot.dataset:
                 self._restore(self.snapshot)
         elif request.is_for_training and self._phase not in UNRESTORED:
@@ -312,7 +314,7 @@ class Resume:
         if self.is_before_position:
             self._warn_once(STEPS_EARLY)
         else:
-            self._phase = Phase.LIVE
+            self._phase = ResumePhase.LIVE
             self._compare()
             if self.snapshot is not None and group < len(self._host.groups):
                 self._learning_rates.step_started(group, self._host.groups[group].optimizer.param_groups)
@@ -342,7 +344,7 @@ class Resume:
 
     def script_ended(self) -> None:
         """Send the final snapshot, for a checkpoint in progress and for later ones."""
-        if self._phase is Phase.SEEKING:
+        if self._phase is ResumePhase.SEEKING:
             script_warnings.warn("the script ended before it reached the data position of the checkpoint")
         self._loop.script_ended()
         self._compare()
@@ -354,7 +356,7 @@ class Resume:
             self._host.repair.batch_requested()
 
     def _restore(self, snapshot: WorkerSnapshot) -> None:
-        self._phase = Phase.LIVE
+        self._phase = ResumePhase.LIVE
         self._host.reload_model()
         self._apply(snapshot)
         self._training_batch_requested()

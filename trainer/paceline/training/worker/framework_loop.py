@@ -15,7 +15,7 @@ from paceline.training.control.collectives.all_gather import all_gather
 from paceline.training.model import state_values
 from paceline.training.recovery import framework_progress
 from paceline.training.recovery.framework_progress import FrameworkProgress, Structure
-from paceline.training.worker.training import Training
+from paceline.training.worker.training import WorkerTraining
 from paceline_core.errors import UsageError
 from paceline_core.lifecycle.slowdown import Slowed
 
@@ -30,7 +30,7 @@ class FrameworkLoop:
 
     def __init__(
         self,
-        training: Training,
+        training: WorkerTraining,
         framework: str,
         capture: Callable[[], Mapping[str, Any]],
         structure: Structure | None = None,
@@ -125,7 +125,7 @@ class FrameworkLoop:
 class StepLoss:
     """The sum of the losses that make up one optimizer step, which is reported after the step."""
 
-    def __init__(self, training: Training, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, training: WorkerTraining, optimizer: torch.optim.Optimizer) -> None:
         self._training = training
         self._total: torch.Tensor | None = None
         optimizer.register_step_post_hook(self._report)
@@ -141,7 +141,7 @@ class StepLoss:
         self._total = None
 
 
-def adapt_to_framework(training: Training) -> None:
+def adapt_to_framework(training: WorkerTraining) -> None:
     """Adapt the training to a framework, whose workers must all make the same steps and collective calls."""
     launch = training.launch
     knobs = launch.spec.knobs
@@ -154,7 +154,7 @@ def adapt_to_framework(training: Training) -> None:
         training.restart_all_on_loss("each round of local steps needs all workers")
 
 
-def clip_grad_norm(training: Training, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
+def clip_grad_norm(training: WorkerTraining, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
     """Clip the workers' mean gradient, and return the norm of this worker's `.grad`."""
     parameters = list(parameters)
     if max_norm > 0 and training.clip_on_servers(parameters, max_norm):

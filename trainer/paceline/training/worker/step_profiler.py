@@ -22,7 +22,7 @@ from paceline.diagnosis.telemetry.http_pages import REST_FACTOR
 from paceline.training._torch import profiler as torch_profiler
 from paceline_core.errors import UsageError
 from paceline_core.reporting import profiling
-from paceline_core.reporting.profiling import State
+from paceline_core.reporting.profiling import ProfileState
 
 QUERY = re.compile(r"id=(?P<id>[0-9a-f]{32})(&steps=(?P<steps>[0-9]{1,6})|&part=(?P<part>[0-9]{1,6}))?")
 SCRIPT_PROFILES = (
@@ -40,7 +40,7 @@ class _Request:
     id: str
     steps: int
     polled_at: float
-    state: State = State.WAITING
+    state: ProfileState = ProfileState.WAITING
     recorded: int = 0
     error: str = ""
     trace: BinaryIO | None = None  # A file without a name, so that nothing is left behind.
@@ -84,17 +84,17 @@ class StepProfiler:
                 self._request = _Request(asked["id"], int(asked["steps"]), self._clock())
             request = self._request
             if request is None:
-                return {"state": State.FAILED, "error": "the worker no longer has this profile; try again"}
+                return {"state": ProfileState.FAILED, "error": "the worker no longer has this profile; try again"}
             if request.id != asked["id"]:
-                return {"state": State.BUSY}
+                return {"state": ProfileState.BUSY}
             request.polled_at = self._clock()
             if asked["part"]:
                 return {"state": request.state, "data": _read_part(request, int(asked["part"]))}
             if not asked["steps"]:
                 self._drop()
-            is_resting = request.state is State.WAITING and self._clock() < self._rests_until
+            is_resting = request.state is ProfileState.WAITING and self._clock() < self._rests_until
             return {
-                "state": State.RESTING if is_resting else request.state,
+                "state": ProfileState.RESTING if is_resting else request.state,
                 "step": self._step,
                 "recorded": request.recorded,
                 "error": request.error,
@@ -116,7 +116,12 @@ class StepProfiler:
             is_complete = recording.request.recorded == recording.request.steps or recording.overdue_hook is not None
             if is_complete or recording.request is not request or _is_taken_over():
                 self._finish(recording)
-        elif recording is None and request and request.state is State.WAITING and self._clock() >= self._rests_until:
+        elif (
+            recording is None
+            and request
+            and request.state is ProfileState.WAITING
+            and self._clock() >= self._rests_until
+        ):
             self._start(request, number)
 
     def close(self) -> None:
@@ -138,7 +143,7 @@ class StepProfiler:
         timer.daemon = True
         self._recording = _Recording(request, profiler, threading.get_ident(), timer)
         timer.start()
-        request.state = State.RECORDING
+        request.state = ProfileState.RECORDING
         log.warning("paceline profile is recording the steps after step %d", number)
         _mark_end_of_step(number)
 
@@ -165,7 +170,7 @@ class StepProfiler:
         recording.timer.cancel()
         if recording.overdue_hook is not None:
             recording.overdue_hook.remove()
-        request.state = State.EXPORTING
+        request.state = ProfileState.EXPORTING
         began = self._clock()
         try:
             if _is_taken_over():  # Stopping would end the script's own session.
@@ -185,11 +190,13 @@ class StepProfiler:
             request.polled_at = self._clock()
             request.trace = trace
             request.parts = -(-os.fstat(trace.fileno()).st_size // profiling.PART_BYTES)
-            request.state = State.DONE
+            request.state = ProfileState.DONE
 
     def _drop_if_abandoned(self) -> None:
         request = self._request
-        if request is None or request.state is State.EXPORTING:  # An export holds the GIL, which delays the polls.
+        if (
+            request is None or request.state is ProfileState.EXPORTING
+        ):  # An export holds the GIL, which delays the polls.
             return
         if self._clock() - request.polled_at > profiling.ABANDONED_SECONDS:
             self._drop()
@@ -231,4 +238,4 @@ def _read_part(request: _Request, number: int) -> str:
 
 def _fail(request: _Request, error: Exception) -> None:
     request.error = str(error) if isinstance(error, UsageError) else f"torch.profiler failed: {error!r}"
-    request.state = State.FAILED
+    request.state = ProfileState.FAILED

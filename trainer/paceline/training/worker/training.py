@@ -1,6 +1,6 @@
 """The lifecycle of a worker process, behind the public API: join, feed data, and leave or fail.
 
-A worker process has one `Training`, which the first API call that needs it creates. It passes through these states:
+A worker process has one `WorkerTraining`, which the first API call that needs it creates. It has these states:
 
 1. Not joined. `backend` is None. The script can already shard loaders, register objects and call collectives, which use
    the control server's store. If one of several workers makes optimizer steps and never joins, it fails at its exit.
@@ -55,7 +55,7 @@ from paceline.training.backends.unmodified import process_counts
 from paceline.training.backends.unmodified.backend import REDUCED_TWICE, UnmodifiedBackend
 from paceline.training.control.collectives.store_client import CallSite, StoreClient
 from paceline.training.control.own_process import OwnProcess, metrics_address
-from paceline.training.control.stalls.progress_watch import ProgressWatch
+from paceline.training.control.stalls.progress_watch import WorkerWatch
 from paceline.training.data.datasets import DataSet, DataSets
 from paceline.training.data.legacy_shard import legacy_batch_source
 from paceline.training.data.loader_kinds import batch_source
@@ -71,7 +71,7 @@ from paceline.training.recovery.check_files import CheckPlan
 from paceline.training.recovery.declared_loops import DeclaredLoops
 from paceline.training.recovery.host import ResumeHost
 from paceline.training.recovery.legacy_replay import is_legacy_replay
-from paceline.training.recovery.resume import UNRESTORED, Phase, Resume
+from paceline.training.recovery.resume import UNRESTORED, ResumePhase, ResumeState
 from paceline.training.recovery.script_state import ScriptState
 from paceline.training.worker import final_weights, framework_recipes, script_end
 from paceline.training.worker.captured_steps import CapturedSteps
@@ -124,7 +124,7 @@ NEEDS_RING = (
 log = logging.getLogger("paceline")
 
 
-class Training:
+class WorkerTraining:
     """The state of a training in one worker process, from the first API call to the end of the script."""
 
     def __init__(self, launch: ProcessSettings) -> None:
@@ -152,7 +152,7 @@ class Training:
         # At most one of these two is set, once the worker has joined.
         self.trainer: TrainingBackend | None = None
         self._unmodified: UnmodifiedBackend | None = None
-        self._idle_resume = Resume(self.script, ResumeHost(), self._hold)
+        self._idle_resume = ResumeState(self.script, ResumeHost(), self._hold)
         self._preemption: Preemption | None = None
         self._dry_run = ExitStack()
         self._models: dict[torch.nn.Module, final_weights.ModelOnServers | None] = {}
@@ -170,7 +170,7 @@ class Training:
         self._has_ended = False
         self._warned_of_fork = False
         self._own = OwnProcess()
-        self._progress = ProgressWatch(launch, self.clock, telemetry.sampler.loaders)
+        self._progress = WorkerWatch(launch, self.clock, telemetry.sampler.loaders)
         pages = {"/trace": telemetry.trace.to_json, "/stacks": self._progress.stacks}
         actions = {f"/{profiling.PAGE}": self._profiler.answer}
         self._web = serve_if_free(metrics_address(launch.metrics), telemetry.metrics, pages, actions)
@@ -188,7 +188,7 @@ class Training:
         return self.trainer or self._unmodified
 
     @property
-    def resume(self) -> Resume:
+    def resume(self) -> ResumeState:
         """Return the resume state, which has no snapshot until paceline.distribute() is called."""
         return self.trainer.resume if self.trainer else self._idle_resume
 
@@ -464,7 +464,12 @@ class Training:
     def _live_step(self) -> int | None:
         """Return the number of distributed steps so far, or None while the script repeats work after a resume."""
         resume = self.resume
-        if resume.is_before_position or resume.phase is Phase.REPLAYING or self.store_client.is_alone or not self._own:
+        if (
+            resume.is_before_position
+            or resume.phase is ResumePhase.REPLAYING
+            or self.store_client.is_alone
+            or not self._own
+        ):
             return None
         trainer = self.trainer
         if trainer is None:

@@ -26,7 +26,7 @@ DRIFTED = (
 
 
 @dataclass(frozen=True)
-class _Sample:
+class _GradientChecksums:
     """The checksums of the gradients in one step of an optimizer that is not distributed."""
 
     key: str  # The same on every worker that makes this step.
@@ -52,7 +52,7 @@ class UndistributedOptimizers:
         # The steps of each optimizer, by the name of its first watched parameter: in all, and since a distributed one.
         self._steps = Counter[str]()
         self._recent_steps = Counter[str]()
-        self._samples: list[_Sample] = []
+        self._samples: list[_GradientChecksums] = []
         self._hook = register_optimizer_step_post_hook(self._stepped)
 
     def add(self, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
@@ -117,4 +117,4 @@ class UndistributedOptimizers:
         if gradients:
             sums = checksums([g.coalesce().values() if g.is_sparse else g for g in gradients.values()])
             key = f"gradients/{step}/{self._recent_steps[name]}/{zlib.crc32(name.encode())}"
-            self._samples.append(_Sample(key, step, type(optimizer).__name__, [*gradients], sums))
+            self._samples.append(_GradientChecksums(key, step, type(optimizer).__name__, [*gradients], sums))

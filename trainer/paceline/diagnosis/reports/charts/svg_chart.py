@@ -63,7 +63,7 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class Period:
+class BandSegment:
     """One segment of a timeline band, in the unit of its axis. `part` selects its CSS class. `title` is its tooltip."""
 
     start: float
@@ -116,7 +116,7 @@ def lines(
 
 
 def band(
-    caption: str, across: Scale, periods: Sequence[Period], marks: Mapping[int, float], legend: Mapping[str, str]
+    caption: str, across: Scale, periods: Sequence[BandSegment], marks: Mapping[int, float], legend: Mapping[str, str]
 ) -> Chart:
     """Return a timeline chart with one row of periods, where later ones are drawn on top.
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from paceline.base.terminal.text import size_text
-from paceline_core.diagnosis.evidence import Graph, Operation, Parameter, Period, Resources
+from paceline_core.diagnosis.evidence import Graph, Operation, Parameter, PeriodMeans, Resources
 
 NAMED = 3  # Parameters in a sentence.
 # The fields of `Resources`, with their labels.
@@ -38,7 +38,7 @@ def parameters(rows: Sequence[Parameter]) -> str:
     return listed([row.name for row in rows], min(NAMED, len(rows)) + sum(row.count for row in rows[NAMED:]))
 
 
-def steps(period: Period, first_step: int) -> str:
+def steps(period: PeriodMeans, first_step: int) -> str:
     """Name a period's steps."""
     first, last = (f"{first_step + step:,}" for step in (period.first_step, period.last_step))
     return f"step {first}" if first == last else f"steps {first} to {last}"

@@ -8,7 +8,7 @@ from paceline.diagnosis.reports.status_answer import Answer, Clean, Count, Messa
 from paceline_core.bounds import MAX_NAMES
 
 
-class Observed(Answer):
+class ObservedFile(Answer):
     """The contents of observed.json.
 
     The file in the run folder only names the `latest` analysis folder, and the file in that folder has the other

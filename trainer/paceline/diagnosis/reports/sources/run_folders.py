@@ -19,8 +19,8 @@ from paceline.diagnosis.reports import code_profile, formatting, status_answer
 from paceline.diagnosis.reports.code_profile import CodeProfile, CodeView
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.reports.sources.endpoints import Endpoints
-from paceline.diagnosis.reports.sources.observed_run import Observed
-from paceline.diagnosis.reports.sources.training_source import Process, Snapshot, check_page
+from paceline.diagnosis.reports.sources.observed_run import ObservedFile
+from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, check_page
 from paceline.diagnosis.reports.story import run_story
 from paceline_core.diagnosis.evidence import FILE as EVIDENCE
 from paceline_core.diagnosis.evidence import Evidence
@@ -141,7 +141,7 @@ class Run:
         """Return the URL of the run's live page."""
         return self._endpoints().watch
 
-    def processes(self, page: str = "trace") -> Sequence[Process]:
+    def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return the processes, whose pages come over HTTP during the run. Traces come from files after it."""
         spec = None
         with suppress(SpecError):  # The pages do not need a manifest that this version can read.
@@ -150,7 +150,7 @@ class Run:
             check_page(self.name, spec, page)
         if self.is_active():
             urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in self._endpoints().metrics.items()}
-            return [Process(name, partial(local_process.get, url)) for name, url in urls.items()]
+            return [PageSource(name, partial(local_process.get, url)) for name, url in urls.items()]
         if page != "trace":
             hint = "; its logs show those of any stall" if page == "stacks" else ""
             raise SpecError([f"{self.name}: is not running, so it has no {page}{hint}"])
@@ -158,7 +158,7 @@ class Run:
         if not files:
             raise SpecError([f"{self.name}: has no traces: the processes write them to {TRACES}/ when they exit"])
         read = partial(bounded_reading.json_object, self.folder, most=bounded_reading.MAX_TRACED)
-        return [Process(printable(file.stem), partial(read, f"{TRACES}/{file.name}")) for file in files]
+        return [PageSource(printable(file.stem), partial(read, f"{TRACES}/{file.name}")) for file in files]
 
     def _endpoints(self) -> Endpoints:
         data = bounded_reading.json_object(self.folder, ENDPOINTS)
@@ -216,14 +216,14 @@ class ObservedRun(Run):
         """Return True if the analysis still updates the folder."""
         return self.snapshot().phase == "Running"
 
-    def processes(self, page: str = "trace") -> Sequence[Process]:
+    def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return the ranks that make no progress, with their stacks. Raises SpecError for any other page."""
         if page != "stacks":
             raise SpecError([f"{self.name}: is an observed job, which has no {page}; see `paceline report`"])
         idle = {rank: stacks for ranks, stacks in _observed(self.folder).stacks for rank in ranks}
         if not idle:
             raise SpecError([f"{self.name}: has no stacks, because a rank writes them only while it makes no progress"])
-        return [Process(f"worker-{rank}", partial(dict, workers={rank: stacks})) for rank, stacks in idle.items()]
+        return [PageSource(f"worker-{rank}", partial(dict, workers={rank: stacks})) for rank, stacks in idle.items()]
 
 
 def stored_evidence(folder: Path) -> Evidence | None:
@@ -241,8 +241,8 @@ def _goodput(folder: Path) -> GoodputStatus | None:
     return status_answer.displayable(events.goodput) if events else None
 
 
-def _observed(folder: Path) -> Observed:
-    return _read(Observed, bounded_reading.json_object(folder, OBSERVED) or {}, folder / OBSERVED)
+def _observed(folder: Path) -> ObservedFile:
+    return _read(ObservedFile, bounded_reading.json_object(folder, OBSERVED) or {}, folder / OBSERVED)
 
 
 def at(text: str) -> Run | None:

@@ -40,7 +40,7 @@ from paceline_core.status import Status
 from paceline_core.story import description, replay, run_ids, summary
 from paceline_core.story.description import Description
 from paceline_core.story.events import FAILED, REPLACED, RESTARTED, Events
-from paceline_core.story.summary import Summary
+from paceline_core.story.summary import RunSummary
 from paceline_core.story.timeline import Timeline
 from paceline_core.text_length import TEXT_LENGTH
 
@@ -83,7 +83,7 @@ class PodRecord(Answer):
         return replace(end, message=message, traceback=self.failure.traceback, time=self.time)
 
 
-class History(msgspec.Struct):
+class SavedHistory(msgspec.Struct):
     """The start of a training's first attempt, as Unix time, and the full restarts before this attempt."""
 
     run_id: str | None
@@ -148,7 +148,7 @@ def to_run(files: Mapping[str, bytes], phase: str | None = None, parent: Path = 
     return Run(folder)
 
 
-def summary_of(files: Mapping[str, bytes]) -> Summary:
+def summary_of(files: Mapping[str, bytes]) -> RunSummary:
     """Return the figures that `paceline list` shows for a record's files. Raises SpecError."""
     result = _result(files, None)
     told = _with_ledger(files, result, is_current=False)
@@ -265,9 +265,9 @@ def _records(files: Mapping[str, bytes]) -> tuple[list[PodRecord], list[PodRecor
     return [_record(files, pod) for pod in pods], [_record(files, f"{pod}.failed") for pod in replaced]
 
 
-def _history(files: Mapping[str, bytes]) -> History | None:
+def _history(files: Mapping[str, bytes]) -> SavedHistory | None:
     with suppress(KeyError, msgspec.DecodeError):
-        return msgspec.json.decode(files[HISTORY], type=History)
+        return msgspec.json.decode(files[HISTORY], type=SavedHistory)
     return None
 
 

@@ -25,7 +25,7 @@ class Snapshot:
 
 
 @dataclass(frozen=True)
-class Process:
+class PageSource:
     """A process of a training, with a function that fetches one of its HTTP pages.
 
     `fetch` can raise SpecError, and accepts a `query` while the training runs.
@@ -57,5 +57,5 @@ class TrainingSource(Protocol):
     def snapshot(self) -> Snapshot:
         """Return the current state. Raises SpecError if it cannot be determined."""
 
-    def processes(self, page: str = "trace") -> Sequence[Process]:
+    def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return the processes with their `trace`, `stacks` or `profile` page. Raises SpecError if there are none."""

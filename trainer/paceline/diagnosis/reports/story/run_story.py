@@ -19,7 +19,7 @@ from paceline.base.files import bounded_reading
 from paceline.base.terminal.text import printable
 from paceline.diagnosis.reports import steps_csv
 from paceline.diagnosis.reports.story import timeline_recorder
-from paceline.diagnosis.reports.story.timeline_recorder import FIRST_LOCAL_ATTEMPT, Sample, TimelineRecorder
+from paceline.diagnosis.reports.story.timeline_recorder import FIRST_LOCAL_ATTEMPT, TimelineRecorder, TimelineSample
 from paceline_core.errors import SpecError
 from paceline_core.result import Failure, Result
 from paceline_core.story import story
@@ -101,7 +101,9 @@ def _of_step_log(folder: Path, name: str, attempt: int) -> list[Timeline]:
             time = steps_csv.number(row["time"], LATEST)
             wall = steps_csv.number(row["wall"])
             loss = float(row["loss"]) if row.get("loss") else None
-            sample = Sample(time, max(0, int(row["version"])), wall, steps_csv.number(row["latency"] or "0"), loss)
+            sample = TimelineSample(
+                time, max(0, int(row["version"])), wall, steps_csv.number(row["latency"] or "0"), loss
+            )
             recorder = recorder or TimelineRecorder(attempt, max(0.0, time - wall))
             recorder.add(max(0, int(row["worker"])), [sample])
     if recorder is None:

@@ -9,7 +9,7 @@ from paceline.diagnosis.reports import formatting
 from paceline.diagnosis.reports.charts import axes, svg_chart
 from paceline.diagnosis.reports.charts.axes import Scale
 from paceline.diagnosis.reports.charts.downsampling import Point
-from paceline.diagnosis.reports.charts.svg_chart import Chart, Line, Period
+from paceline.diagnosis.reports.charts.svg_chart import BandSegment, Chart, Line
 from paceline.diagnosis.reports.story import story_text
 from paceline_core.story.story import Cost, Story
 from paceline_core.story.timeline import ALL_WORKERS, MAX_WORKERS, Points, Timeline
@@ -109,16 +109,16 @@ def _attempts(story: Story, numbered: Sequence[tuple[int, Cost]], across: Scale)
     periods = []
     for attempt in story.attempts[-MAX_INCIDENTS:]:
         title = f"attempt {attempt.number}: {story_text.steps(attempt)}"
-        periods.append(Period(attempt.started - origin, attempt.ended - origin, "startup", title))
-        periods += [Period(span.start - origin, span.end - origin, "productive", title) for span in attempt.spans]
+        periods.append(BandSegment(attempt.started - origin, attempt.ended - origin, "startup", title))
+        periods += [BandSegment(span.start - origin, span.end - origin, "productive", title) for span in attempt.spans]
     for start in story.other_restarts[-MAX_INCIDENTS:]:
         since = start.began - start.pause_seconds - origin
-        periods.append(Period(since, start.began - origin, "rejected", story_text.other_restart(story, start)))
+        periods.append(BandSegment(since, start.began - origin, "rejected", story_text.other_restart(story, start)))
     marks = {}
     for number, cost in numbered:
         title = f"incident {number}: {story_text.culprit(cost.incident)}; lost time: {story_text.lost_time(cost)}"
         if cost.since is not None and cost.until is not None:
-            periods.append(Period(cost.since - origin, cost.until - origin, "rejected", title))
+            periods.append(BandSegment(cost.since - origin, cost.until - origin, "rejected", title))
         marks[number] = cost.incident.time - origin
     legend = {"productive": "steps", "startup": "no measured steps"} | (
         {"rejected": "lost"} if marks or story.other_restarts else {}

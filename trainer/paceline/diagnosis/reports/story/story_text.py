@@ -10,23 +10,23 @@ import msgspec
 
 from paceline.base.terminal.text import printable
 from paceline.diagnosis.reports.formatting import counted, duration, goodput, restarts
-from paceline_core.diagnosis.attempt_progress import Origin
-from paceline_core.diagnosis.ledger import Start
+from paceline_core.diagnosis.attempt_progress import StepOrigin
+from paceline_core.diagnosis.ledger import ScriptStart
 from paceline_core.diagnosis.script_progress import LOCATION_LENGTH
 from paceline_core.story import wording
 from paceline_core.story.events import FAILED, MESSAGE_LENGTH, REPLACED, RESTARTED, Incident
-from paceline_core.story.lost_parts import Part
+from paceline_core.story.lost_parts import LostPart
 from paceline_core.story.story import AttemptSummary, Cost, Story
 
 ACTIONS = {RESTARTED: "restarted all processes", REPLACED: "replaced it alone", FAILED: "the training failed"}
 PARTS = {
-    Part.NOTICING: "noticing",
-    Part.STOPPING: "stopping",
-    Part.BACKOFF: "backoff",
-    Part.WAITING_FOR_POD: "waiting for a pod",
-    Part.SCRIPT_START: "the script's start",
-    Part.REPEATED_STEPS: "repeated steps",
-    Part.UNKNOWN: "not known",
+    LostPart.NOTICING: "noticing",
+    LostPart.STOPPING: "stopping",
+    LostPart.BACKOFF: "backoff",
+    LostPart.WAITING_FOR_POD: "waiting for a pod",
+    LostPart.SCRIPT_START: "the script's start",
+    LostPart.REPEATED_STEPS: "repeated steps",
+    LostPart.UNKNOWN: "not known",
 }
 SHORTEST_PART = 0.05  # A shorter one would be shown as 0.0 s.
 # These keep the story within a screen of 24 lines.
@@ -95,9 +95,9 @@ def breakdown(costs: Sequence[Cost]) -> list[str]:
 
     A sentence is left out if nothing is known for it.
     """
-    seconds = {part: sum(cost.parts.get(part, 0.0) for cost in costs) for part in Part}
+    seconds = {part: sum(cost.parts.get(part, 0.0) for cost in costs) for part in LostPart}
     if any(seconds.values()):
-        seconds[Part.UNKNOWN] += sum(cost.seconds or 0.0 for cost in costs if not cost.parts)
+        seconds[LostPart.UNKNOWN] += sum(cost.seconds or 0.0 for cost in costs if not cost.parts)
     parts = [f"{PARTS[part]} {_seconds(spent)}" for part, spent in seconds.items() if spent >= SHORTEST_PART]
     slow = [f"{printable(each.location, LOCATION_LENGTH)} ({_seconds(each.seconds)})" for each in costs[-1].slow_lines]
     start = "the start" if len(costs) == 1 else "the last start"
@@ -110,13 +110,13 @@ def _seconds(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 1 else duration(seconds)
 
 
-def _with_repetition(seconds: float, start: Start | None) -> str:
+def _with_repetition(seconds: float, start: ScriptStart | None) -> str:
     repeated = wording.repeated(start) if start and start.repeated_steps else ""
     so_far = " so far" if start and start.is_repeating else ""
     return f"{duration(seconds)}{so_far}" + (f", with {repeated}" if repeated else "")
 
 
-def continuation(start: Start | None) -> str:
+def continuation(start: ScriptStart | None) -> str:
     """Return a sentence about where the training continued after a restart, or ""."""
     began = wording.began(start.origin, start.first_step) if start else ""
     if start is None or not began:
@@ -125,7 +125,7 @@ def continuation(start: Start | None) -> str:
     return f"{kept}Attempt {start.attempt} {began}."
 
 
-def other_restart(story: Story, start: Start) -> str:
+def other_restart(story: Story, start: ScriptStart) -> str:
     """Return sentences about a restart without an incident."""
     attempt = next((each for each in story.attempts if each.number == start.attempt), None)
     why = "Restarted"
@@ -151,7 +151,7 @@ def steps(attempt: AttemptSummary) -> str:
     first, last = _step_range(attempt)
     if first is None or last is None:
         return "no measured steps"
-    if any(each.origin is Origin.UNKNOWN for each in attempt.starts):
+    if any(each.origin is StepOrigin.UNKNOWN for each in attempt.starts):
         return f"{counted(last, 'step')} from an unknown step"
     return f"steps {first:,} to {last:,}" if first > 1 else counted(last, "step")
 
@@ -256,7 +256,7 @@ def _attempt_json(attempt: AttemptSummary) -> dict[str, Any]:
     }
 
 
-def _restart_json(start: Start) -> dict[str, Any]:
+def _restart_json(start: ScriptStart) -> dict[str, Any]:
     return {
         "attempt": start.attempt,
         "origin": str(start.origin),
@@ -280,7 +280,7 @@ def _incident_json(cost: Cost) -> dict[str, Any]:
         "counted": incident.counted,
         "new_node": incident.new_node or None,
         "lost_seconds": _rounded(cost.seconds),
-        "lost_parts": {str(part): round(cost.parts.get(part, 0.0), 2) for part in Part} if cost.parts else None,
+        "lost_parts": {str(part): round(cost.parts.get(part, 0.0), 2) for part in LostPart} if cost.parts else None,
         "slowest_lines": msgspec.to_builtins(list(cost.slow_lines)),
         "repeated_steps": cost.repeated_steps,
         "traceback": incident.traceback,

@@ -41,7 +41,7 @@ STACKS_LENGTH = 20_000  # Characters.
 LOSS = "loss"
 
 
-class Sample(NamedTuple):
+class TimelineSample(NamedTuple):
     """The values of one worker's step that the timeline needs. `time` is the Unix time of its end."""
 
     time: float
@@ -73,9 +73,11 @@ class TimelineRecorder:
 
     def add_steps(self, worker: int, rows: Sequence[ReportedStep]) -> None:
         """Add the steps that a worker has reported."""
-        self.add(worker, [Sample(row.time, row.version, row.wall, row.latency, row.losses().get(1)) for row in rows])
+        self.add(
+            worker, [TimelineSample(row.time, row.version, row.wall, row.latency, row.losses().get(1)) for row in rows]
+        )
 
-    def add(self, worker: int, samples: Sequence[Sample]) -> None:
+    def add(self, worker: int, samples: Sequence[TimelineSample]) -> None:
         """Add some consecutive steps of one worker."""
         samples = [each for each in samples if 0 <= each.time <= LATEST and each.step <= MAX_COUNT]
         if not samples:
@@ -125,7 +127,7 @@ class TimelineRecorder:
             with suppress(OSError):
                 private_writing.replace(self._file, self.encoded(continues_numbering))
 
-    def _add_to_curves(self, worker: int, samples: Sequence[Sample]) -> None:
+    def _add_to_curves(self, worker: int, samples: Sequence[TimelineSample]) -> None:
         seconds = samples[-1].time - self._began
         latencies = [each.latency for each in samples]
         self._add_point(ALL_WORKERS, seconds, latencies)
@@ -137,7 +139,7 @@ class TimelineRecorder:
         if finite := [value for value in map(for_axis, values) if value is not None]:
             self._curves.add_point(name, Point(seconds, sum(finite) / len(finite), min(finite), max(finite)))
 
-    def _extend_spans(self, sample: Sample) -> None:
+    def _extend_spans(self, sample: TimelineSample) -> None:
         last = self._spans[-1] if self._spans else None
         if last is not None and sample.time <= last.end:
             return  # Another worker has reported a later step.

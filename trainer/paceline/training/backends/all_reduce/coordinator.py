@@ -30,7 +30,7 @@ from paceline.training.control.acceptor import Acceptor, Handler
 from paceline.training.control.finiteness_record import GradientReports
 from paceline.training.control.gathering import Gathering, JournaledCall
 from paceline.training.control.key_value_store import Requester
-from paceline.training.control.member import Activity
+from paceline.training.control.member import ScriptActivity
 from paceline.training.control.report_server import ReportServer
 from paceline.training.control.server_shell import ServerShell, for_peers
 from paceline.training.control.termination import Termination
@@ -42,7 +42,7 @@ from paceline_core.status import LauncherWarning
 
 
 class Coordinator(ServerShell):
-    """The coordinator process of an all-reduce training. It is the `Topology` of control/worker_loss.py for a ring."""
+    """The coordinator process of an all-reduce training. It implements `LossHandling` for a ring."""
 
     checkpoints: CoordinatorCheckpoints
 
@@ -120,7 +120,7 @@ class Coordinator(ServerShell):
         problem = None
         if self.plane.unmodified is None and not self.launch.in_place:  # The workers have not met.
             members = self.membership.members
-            waiting = {worker for worker, member in members.items() if member.activity is Activity.WAITING}
+            waiting = {worker for worker, member in members.items() if member.activity is ScriptActivity.WAITING}
             if waiting & self._with_second_launcher:
                 problem = launcher_hints.SECOND_LAUNCHER
             elif waiting and self.acceptor.has_seen_torch_store:

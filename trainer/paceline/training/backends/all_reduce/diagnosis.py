@@ -17,7 +17,7 @@ ANSWER_SECONDS = 5.0  # A worker that takes longer to answer is considered hung.
 LATE_SECONDS = 1.0  # The wait for a worker to report its timeout. The others see its connections close first.
 
 
-class Progress(NamedTuple):
+class RingProgress(NamedTuple):
     """A worker's count of completed reductions and steps, and whether it waits for the others."""
 
     completed: int
@@ -41,7 +41,7 @@ class RingDiagnosis:
         self._timeout = launch.step_limit
         self._lines = WorkerLines()
         self._answers: dict[int, int] = {}  # By worker: the step in which it waits for the others, or 0.
-        self._progress: dict[int, Progress] = {}  # The answers to the latest call of `blocked_by`.
+        self._progress: dict[int, RingProgress] = {}  # The answers to the latest call of `blocked_by`.
         self._asked = False
         self._is_late = False  # A worker has timed out.
         self._news = self._lines.news
@@ -93,7 +93,7 @@ class RingDiagnosis:
             if answer.completed is None:
                 self._answers.setdefault(worker, answer.step)
             else:
-                self._progress[worker] = Progress(answer.completed, waits=answer.step > 0)
+                self._progress[worker] = RingProgress(answer.completed, waits=answer.step > 0)
             self._news.notify_all()
 
     def _culprits(self, step: int) -> list[int]:

@@ -24,7 +24,7 @@ from paceline.base._torch.process_groups import (
     unregistered_group,
 )
 from paceline.training._torch.gloo_sockets import connections_since, sockets
-from paceline.training._torch.gloo_work import RingWork, Transfer
+from paceline.training._torch.gloo_work import PeerTransfer, RingWork
 from paceline.training.backends.all_reduce import stream_ring
 from paceline.training.backends.all_reduce.collective_sums import (
     BFloat16Sum,
@@ -173,7 +173,7 @@ class RingGroup:
         return work if self.has_ended is None else RingWork(work, self.made, self.has_ended)
 
     def _transferred(self, work: Any) -> None:
-        self._guarded(work if self.has_ended is None else Transfer(work, self.limit)).wait()
+        self._guarded(work if self.has_ended is None else PeerTransfer(work, self.limit)).wait()
 
     def _check_ready(self) -> None:
         if self._refusal is not None:

@@ -56,7 +56,7 @@ CAPTURED_EARLY = (
 )
 
 
-class Waits(Protocol):
+class WaitListener(Protocol):
     """A listener for when gradients are ready, and when this worker starts and stops waiting for the others."""
 
     gradient_ready: Callable[[torch.Tensor], None]
@@ -80,7 +80,7 @@ class Reducer:
         names: Sequence[str],
         sparse: set[torch.Tensor],
         group: Any,
-        waits: Waits,
+        waits: WaitListener,
         policy: BucketPolicy,
         overlap: bool,
         order: ReductionOrder | None = None,

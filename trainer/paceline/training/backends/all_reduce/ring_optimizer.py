@@ -22,7 +22,7 @@ from paceline_core.errors import UsageError
 from paceline_core.spec import Gradients
 
 
-class StepListener(Protocol):
+class RingStepListener(Protocol):
     """The receiver of an optimizer's step events."""
 
     def before_update(self, group: "RingOptimizer") -> None:
@@ -50,7 +50,7 @@ class RingOptimizer:
     reducer_of: dict[torch.Tensor, Reducer]  # Shared by all groups.
     process_group: Any
     max_norm: float | None
-    listener: StepListener
+    listener: RingStepListener
     waiting: Waiting
     buffers: Buffers
     checks_gradients: bool = False
@@ -236,7 +236,7 @@ def make_ring_optimizer(
     process_group: Any,
     gradients: Gradients,
     policy: BucketPolicy,
-    listener: StepListener,
+    listener: RingStepListener,
     waiting: Waiting,
     joins: bool = False,
     order: ReductionOrder | None = None,

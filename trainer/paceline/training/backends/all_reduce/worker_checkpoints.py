@@ -19,7 +19,7 @@ from paceline.training.control.collectives.rendezvous_store import RendezvousSto
 from paceline.training.model import state_values
 from paceline.training.model.optimizer_extras import OptimizerExtras
 from paceline.training.recovery.host import OptimizerGroup
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline_core.errors import UsageError
 from paceline_core.lifecycle.launch import NEWEST
 
@@ -59,7 +59,7 @@ class WorkerCheckpoints:
         self,
         context: WorkerContext,
         store: RendezvousStore,
-        resume: Resume,
+        resume: ResumeState,
         control: ControlClient,
         groups: Sequence[OptimizerGroup],
         state: TrainedState,

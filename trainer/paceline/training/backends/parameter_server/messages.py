@@ -102,7 +102,7 @@ class ArrivalsReady(Message, frozen=True):
     received: int
 
 
-class Order(Message, frozen=True, omit_defaults=False):
+class OrderedEvent(Message, frozen=True, omit_defaults=False):
     """An event of the state machine and, in an ORDER, the actions that it caused. Each has its class in `type`."""
 
     group: int = msgspec.field(name="pair")

@@ -66,7 +66,7 @@ class ParameterService(ServerShell):
     """The parameter server for shard `launch.ordinal`.
 
     Shard 0 also sequences updates, decides when the training ends, hosts the store, collects reports, serves /status,
-    and holds the frozen parameters and buffers. It is the `Topology` of control/worker_loss.py for parameter servers.
+    and holds the frozen parameters and buffers. It implements `LossHandling` for parameter servers.
 
     Besides the threads of `ServerShell`, each optimizer group has an executor thread, and a follower has the `orders`
     thread. Any of them may call `fail`.

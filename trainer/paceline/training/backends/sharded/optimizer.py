@@ -23,7 +23,7 @@ from paceline_core.spec import Gradients
 CLIP_EPSILON = 1e-6  # As in torch's clip_grad_norm_.
 
 
-class StepListener(Protocol):
+class ShardedStepListener(Protocol):
     """The receiver of an optimizer's step events."""
 
     def before_update(self, group: "ShardedOptimizer") -> None:
@@ -52,7 +52,7 @@ class ShardedOptimizer:
         signature: Signature,
         layout: Layout,
         gradients: Gradients,
-        listener: StepListener,
+        listener: ShardedStepListener,
         device: torch.device,
     ) -> None:
         self.model = model

@@ -17,7 +17,7 @@ from paceline.training.checkpoint.frozen_files import FrozenFile, FrozenFiles
 from paceline.training.checkpoint.part_report import shard_name
 from paceline.training.checkpoint.progress import ProgressReporter
 from paceline.training.checkpoint.restore import Restored
-from paceline.training.checkpoint.shards import Chunks, Entry, ShardPart, ShardReader, Target
+from paceline.training.checkpoint.shards import Chunks, ChunkTarget, ShardEntry, ShardPart, ShardReader
 from paceline.training.checkpoint.snapshot import WorkerSnapshot
 from paceline.training.data.loop_inference import LoopTracker
 from paceline.training.model import state_values
@@ -128,7 +128,7 @@ class ShardedState:
         `with_replicas` leaves out the chunks that a replica reads, and all must then call `share_with_replicas`.
         """
 
-        def targets(tensors: Mapping[str, Held]) -> dict[str, Target]:
+        def targets(tensors: Mapping[str, Held]) -> dict[str, ChunkTarget]:
             return {
                 key: self._target(held)
                 for key, held in tensors.items()
@@ -147,7 +147,7 @@ class ShardedState:
             index, _, name = key.partition(":")
             parameter = group.parameters[int(index)]
             is_on_cpu = is_kept_on_cpu(name, group.optimizer.param_groups[group.signature.groups[int(index)]])
-            value = _empty_state(saved, parameter, is_on_cpu) if isinstance(saved, Entry) else saved
+            value = _empty_state(saved, parameter, is_on_cpu) if isinstance(saved, ShardEntry) else saved
             group.optimizer.state[parameter][name] = value
         reader.fill("optimizer", targets(_state_tensors(group)))
 
@@ -226,7 +226,7 @@ class ShardedState:
             is_saved = chunk.is_owner and (all(chunk.sizes) or not tensor.numel())
             dtype = str(tensor.dtype).removeprefix("torch.")
             sizes = chunk.sizes if is_saved else None
-            entries[key] = Entry(tuple(tensor.shape), dtype, sharding.is_dtensor(tensor), chunk.offsets, sizes)
+            entries[key] = ShardEntry(tuple(tensor.shape), dtype, sharding.is_dtensor(tensor), chunk.offsets, sizes)
             if is_saved:
                 tensors[key] = copy(sharding.local(tensor))
         return Chunks(entries, tensors, names)
@@ -234,8 +234,8 @@ class ShardedState:
     def _chunk(self, held: Held) -> Chunk:
         return self._layout.chunk(held.tensor, self._rank if held.number is None else held.number)
 
-    def _target(self, held: Held) -> Target:
-        return Target(sharding.local(held.tensor), self._chunk(held).offsets)
+    def _target(self, held: Held) -> ChunkTarget:
+        return ChunkTarget(sharding.local(held.tensor), self._chunk(held).offsets)
 
 
 def _state_dict(group: ShardedOptimizer) -> dict[str, torch.Tensor]:
@@ -289,7 +289,7 @@ def _state_dict_names(group: ShardedOptimizer) -> dict[str, tuple[str, ...]]:
     return names
 
 
-def _empty_state(entry: Entry, parameter: torch.Tensor, is_on_cpu: bool) -> torch.Tensor:
+def _empty_state(entry: ShardEntry, parameter: torch.Tensor, is_on_cpu: bool) -> torch.Tensor:
     """Create a tensor of the optimizer's state as the optimizer would."""
     dtype = getattr(torch, entry.dtype)
     if entry.shape and entry.shape == parameter.shape:

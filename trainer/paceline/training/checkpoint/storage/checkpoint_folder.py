@@ -10,7 +10,7 @@ from paceline.base.storage import folder_store
 from paceline.base.storage.fence import Fence
 from paceline.training.checkpoint.manifest import FILE, StoredFile, size_problems
 from paceline.training.checkpoint.storage import visibility
-from paceline.training.checkpoint.storage.location import CheckpointLocation, Tally
+from paceline.training.checkpoint.storage.location import CheckpointLocation, FileTally
 
 FOLDER = "checkpoints"  # The default location, inside the run folder.
 
@@ -61,7 +61,7 @@ class Folder(CheckpointLocation):
             waited = f"after {visibility.TIMEOUT_SECONDS:g} s"
             raise OSError(f"{problems[0]}{others} {waited}. {visibility.SHARE_THE_FOLDER}")
 
-    def _write_staged(self, name: str, content: Content, tally: Tally, on_staged: Callable[[], None]) -> None:
+    def _write_staged(self, name: str, content: Content, tally: FileTally, on_staged: Callable[[], None]) -> None:
         """Write the file under a temporary name in its final folder, call `on_staged`, and then hash and rename it."""
         with folder_store.replacing(self.path / name) as temporary:
             with folder_store.create(temporary) as file:

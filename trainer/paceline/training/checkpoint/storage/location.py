@@ -39,7 +39,7 @@ def ignore(_: int) -> None:
     """Do nothing. This is the default progress callback."""
 
 
-class Tally:
+class FileTally:
     """A calculator of a file's size and checksum, from the chunks that pass through it."""
 
     file: StoredFile  # Set after the last piece.
@@ -160,7 +160,7 @@ class CheckpointLocation:
 
         With `on_staged`, the content is first copied to a disk at full speed, and may change once that is called.
         """
-        tally = Tally(name, advance)
+        tally = FileTally(name, advance)
         if on_staged is None:
             self.check_current()
             self.store.put(name, lambda: tally.of(content.pieces()), content.nbytes)
@@ -218,7 +218,7 @@ class CheckpointLocation:
             if sizes.get(file.name) != file.nbytes:
                 raise StoreRefused(f"{self}/{file.name}: was changed or deleted after it was written: {LOCATION_HINT}")
 
-    def _write_staged(self, name: str, content: Content, tally: Tally, on_staged: Callable[[], None]) -> None:
+    def _write_staged(self, name: str, content: Content, tally: FileTally, on_staged: Callable[[], None]) -> None:
         with tempfile.TemporaryFile() as staged:  # It has no name, so it disappears with a killed process.
 
             def pieces() -> Iterator[Piece]:
@@ -238,7 +238,7 @@ def step_of(name: str) -> int:
 
 def verified(location: CheckpointLocation, file: StoredFile, advance: Advance = ignore) -> Iterator[Piece]:
     """Yield a file's bytes. Raises CheckpointDamaged, at the latest after the last ones, if they are not as saved."""
-    tally = Tally(file.name, advance)
+    tally = FileTally(file.name, advance)
     with _reading(f"{location}/{file.name}"):
         yield from tally.of(location.store.pieces(file.name, file.nbytes))
     if tally.file != file:

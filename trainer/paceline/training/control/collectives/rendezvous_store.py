@@ -10,7 +10,7 @@ import torch.distributed as dist
 from paceline.training.checkpoint.part_report import PartReport
 from paceline.training.control import store_requests as requests
 from paceline.training.control.collectives.store_connection import MARGIN_SECONDS, StoreConnection
-from paceline.training.control.store_requests import AfterStep, NewRing, Request
+from paceline.training.control.store_requests import AfterStep, NewRing, StoreRequest
 from paceline_core.lifecycle.launch import ProcessSettings
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class RendezvousStore(dist.Store):  # type: ignore[name-defined,misc]
         """Close the connection."""
         self._connection.close()
 
-    def _ask(self, request: Request[T]) -> T:
+    def _ask(self, request: StoreRequest[T]) -> T:
         with self._lock:
             self._number += 1
             return self._connection.request(request, self._number)

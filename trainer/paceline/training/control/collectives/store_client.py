@@ -12,7 +12,7 @@ from torch.utils.data import get_worker_info
 from paceline.training.control import store_requests as requests
 from paceline.training.control.collectives.store_connection import StoreConnection
 from paceline.training.control.own_process import OwnProcess
-from paceline.training.control.store_requests import Request
+from paceline.training.control.store_requests import StoreRequest
 from paceline_core.errors import PacelineError, UsageError
 from paceline_core.lifecycle.launch import ProcessSettings
 
@@ -133,7 +133,7 @@ class StoreClient:
                 log.warning("could not report that this worker is done: %s", error)
             self._connection.close()
 
-    def _ask(self, request: Request[T]) -> T:
+    def _ask(self, request: StoreRequest[T]) -> T:
         if not self._own or get_worker_info() is not None:
             raise UsageError(
                 "paceline.all_gather(), mean() and shard() must be called in the script's own process, not in a "

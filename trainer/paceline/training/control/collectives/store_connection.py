@@ -12,7 +12,7 @@ from paceline.base.transport.frames import FrameKind, Header
 from paceline.base.transport.messages import Hello
 from paceline.base.transport.retries import persist
 from paceline.training.control.journal import journal
-from paceline.training.control.store_requests import Answer, Request
+from paceline.training.control.store_requests import StoreAnswer, StoreRequest
 from paceline_core.errors import PacelineError
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.lifecycle.limits import Limit
@@ -41,7 +41,7 @@ class StoreConnection:
         """Connect now instead of at the first request."""
         persist(self._connected, self._launch.timeouts.retry)
 
-    def request(self, message: Request[T], number: int = 0) -> T:
+    def request(self, message: StoreRequest[T], number: int = 0) -> T:
         """Send a request and return the answer. The server executes a retried request with a `number` only once."""
         with self._lock:
             self._journal.requested(message)
@@ -60,16 +60,16 @@ class StoreConnection:
         """Return the header of a frame from this worker."""
         return control_link.header(self._launch, kind, number)
 
-    def _attempt(self, message: Request[T], number: int) -> T:
+    def _attempt(self, message: StoreRequest[T], number: int) -> T:
         try:
             channel = self._connected()
             channel.send_json(self.header(FrameKind.STORE, number), message)
             while (header := channel.expect(FrameKind.VALUE, FrameKind.WAITING)).kind is FrameKind.WAITING:
                 channel.json(header)  # A keepalive, while a replacement catches up.
-            answer = channel.message(header, Answer)
+            answer = channel.message(header, StoreAnswer)
             value = answer.value
             while answer.more:
-                answer = channel.message(channel.expect(FrameKind.VALUE), Answer)
+                answer = channel.message(channel.expect(FrameKind.VALUE), StoreAnswer)
                 value = [*value, *answer.value]
             return message.parse_answer(value)
         except PacelineError:

@@ -1,6 +1,6 @@
 """A worker's child process, which reports for it while it is idle, even if a call holds the GIL.
 
-It reads one line per sample from `ProgressWatch`. If the lines stop, it has faulthandler dump the worker's stacks,
+It reads one line per sample from `WorkerWatch`. If the lines stop, it has faulthandler dump the worker's stacks,
 which needs no GIL. It imports Paceline only when it has something to report, so it is small and starts quickly.
 """
 

@@ -12,14 +12,14 @@ from paceline.base.transport.frames import FrameKind, to_json
 from paceline.diagnosis._torch.thread_stacks import Frame
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.stalls import own_stacks, working_threads
-from paceline.diagnosis.stalls.activity import Activity
+from paceline.diagnosis.stalls.activity import WorkDetector
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.training.control.stalls.messages import IdleAnswer
 from paceline_core.errors import PacelineError, WorkerHung
 from paceline_core.lifecycle.launch import ProcessSettings
 
 DUMP_SECONDS = 0.3  # A dump is complete after this long without output.
-ACTIVITY_PERIODS = 5  # The reports in one window of `Activity`.
+ACTIVITY_PERIODS = 5  # The reports in one window of `WorkDetector`.
 READ_BYTES = 1 << 20
 
 
@@ -40,7 +40,7 @@ class IdleReporterLink:
         self._period = period
         self._channel: Channel | None = None
         self._due = 0.0
-        self._activity = Activity(ACTIVITY_PERIODS * period, worker)
+        self._activity = WorkDetector(ACTIVITY_PERIODS * period, worker)
         self._worked = 0.0  # When the frozen worker last showed activity.
         self._dumped: dict[int, list[Frame]] = {}  # The stacks since the worker froze.
 

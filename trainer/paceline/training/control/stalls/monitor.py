@@ -2,7 +2,7 @@
 
 A report takes this path:
 
-1. In each worker, the thread of `ProgressWatch` samples the training thread, and writes a line to a child process, the
+1. In each worker, the thread of `WorkerWatch` samples the training thread, and writes a line to a child process, the
    idle reporter. Once the worker has been idle for half of the stall limit, the line holds an `IdleReport`.
 2. The idle reporter then connects to the control server, and sends REPORT frames. If the lines stop, because a call
    holds the GIL or the worker is stopped, it writes the reports itself. It disconnects when the worker continues.

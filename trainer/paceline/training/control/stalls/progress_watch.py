@@ -34,7 +34,7 @@ NOT_WATCHED = "a hang of %s will not be reported: %r"
 log = logging.getLogger("paceline")
 
 
-class ProgressWatch:
+class WorkerWatch:
     """A monitor of one worker's progress, which feeds the idle reporter process.
 
     The training thread starts and stops it, the `progress` thread samples for the idle reporter, and HTTP threads call

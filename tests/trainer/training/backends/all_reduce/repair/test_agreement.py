@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from paceline.training.backends.all_reduce.repair.agreement import (
-    Agreement,
-    Content,
     Handover,
+    HandoverKind,
     Position,
+    RepairPlan,
     Resharding,
     Shares,
 )
@@ -21,38 +21,38 @@ IN_THE_NEXT = replace(WELL, passes=[5], exchanges=[5], updates=[5])  # one step 
 
 
 def test_workers_in_the_same_step_retry_the_step() -> None:
-    agreement = Agreement({0: WELL, 1: None, 2: WELL})
+    agreement = RepairPlan({0: WELL, 1: None, 2: WELL})
     assert agreement.obstacle() is None
     assert (agreement.updates(0), agreement.passes(0), agreement.exchanges(0)) == (4, 4, 4)
     assert agreement.handovers(0) == [
-        Handover(Content.MODEL, 0, 1),
-        Handover(Content.BUFFERS, 0, 1),
-        Handover(Content.MEANS, 0, 1),
+        Handover(HandoverKind.MODEL, 0, 1),
+        Handover(HandoverKind.BUFFERS, 0, 1),
+        Handover(HandoverKind.MEANS, 0, 1),
     ]
 
 
 def test_lagging_worker_receives_the_step_results() -> None:
-    agreement = Agreement({0: WELL, 1: IN_THE_NEXT, 2: None})
+    agreement = RepairPlan({0: WELL, 1: IN_THE_NEXT, 2: None})
     assert agreement.obstacle() is None
     assert (agreement.updates(0), agreement.passes(0), agreement.exchanges(0)) == (5, 5, 5)
     assert agreement.handovers(0) == [
-        Handover(Content.BUFFERS, 1, 0),
-        Handover(Content.MEANS, 1, 0),
-        Handover(Content.MODEL, 1, 2),
-        Handover(Content.BUFFERS, 1, 2),
-        Handover(Content.MEANS, 1, 2),
+        Handover(HandoverKind.BUFFERS, 1, 0),
+        Handover(HandoverKind.MEANS, 1, 0),
+        Handover(HandoverKind.MODEL, 1, 2),
+        Handover(HandoverKind.BUFFERS, 1, 2),
+        Handover(HandoverKind.MEANS, 1, 2),
     ]
 
 
 def test_intact_ring_needs_no_handovers() -> None:
-    assert Agreement({0: WELL, 1: WELL}).handovers(0) == []
+    assert RepairPlan({0: WELL, 1: WELL}).handovers(0) == []
 
 
 def test_no_gradient_handover_before_first_reduction() -> None:
     begins = Position([0], [0], [False], [0], 1)
-    agreement = Agreement({0: begins, 1: None})
+    agreement = RepairPlan({0: begins, 1: None})
     assert agreement.obstacle() is None
-    assert [handover.what for handover in agreement.handovers(0)] == [Content.MODEL, Content.BUFFERS]
+    assert [handover.what for handover in agreement.handovers(0)] == [HandoverKind.MODEL, HandoverKind.BUFFERS]
 
 
 UNDER_WAY = replace(
@@ -61,35 +61,35 @@ UNDER_WAY = replace(
 
 
 def test_data_is_resharded_after_the_interrupted_step() -> None:
-    alone = Agreement({0: UNDER_WAY, 2: UNDER_WAY}).resharding()
+    alone = RepairPlan({0: UNDER_WAY, 2: UNDER_WAY}).resharding()
     assert alone == Resharding(after=5, members=[0, 2], between=[0, 1, 2], lost={1: 6})
     joined = replace(WELL, shares=Shares(True, [0, 2], 3, True, []))
-    assert Agreement({0: joined, 1: None, 2: joined}).resharding() == Resharding(5, [0, 1, 2], [0, 2], {})
-    replaced = Agreement({0: UNDER_WAY, 1: None, 2: UNDER_WAY}).resharding()
+    assert RepairPlan({0: joined, 1: None, 2: joined}).resharding() == Resharding(5, [0, 1, 2], [0, 2], {})
+    replaced = RepairPlan({0: UNDER_WAY, 1: None, 2: UNDER_WAY}).resharding()
     assert replaced == Resharding(5, [0, 1, 2], [0, 1, 2], {1: 6}), "it resumes from another rank's position"
 
 
 def test_resharding_waits_for_a_batch_in_progress() -> None:
     ahead = replace(IN_THE_NEXT, shares=Shares(True, [0, 1, 2], 7, True, []))
-    assert Agreement({0: UNDER_WAY, 1: ahead}).resharding() == Resharding(6, [0, 1], [0, 1, 2], {2: 7})
+    assert RepairPlan({0: UNDER_WAY, 1: ahead}).resharding() == Resharding(6, [0, 1], [0, 1, 2], {2: 7})
     ended = replace(IN_THE_NEXT, shares=Shares(True, [0, 1, 2], 7, False, []))
-    assert Agreement({0: UNDER_WAY, 1: ended}).resharding() == Resharding(5, [0, 1], [0, 1, 2], {2: 7})
+    assert RepairPlan({0: UNDER_WAY, 1: ended}).resharding() == Resharding(5, [0, 1], [0, 1, 2], {2: 7})
 
 
 def test_resharding_remembers_earlier_lost_workers() -> None:
     twice = replace(WELL, shares=Shares(True, [0, 1, 2, 3], 6, True, [(1, 5)]))
-    assert Agreement({0: twice, 1: twice, 3: twice}).resharding() == Resharding(
+    assert RepairPlan({0: twice, 1: twice, 3: twice}).resharding() == Resharding(
         5, [0, 1, 3], [0, 1, 2, 3], {1: 5, 2: 6}
     )
 
 
 def test_no_resharding_when_impossible_or_unneeded() -> None:
     cannot = replace(WELL, shares=Shares(False, [0, 1, 2], 0, False, []))
-    replaced = Agreement({0: cannot, 1: None, 2: cannot})
+    replaced = RepairPlan({0: cannot, 1: None, 2: cannot})
     assert (replaced.resharding(), replaced.obstacle()) == (None, None), "a replacement resumes at the lost position"
     without = replace(cannot, shares=Shares(False, [0, 2], 0, False, []))
-    assert "cannot be resharded" in (Agreement({0: without, 1: None, 2: without}).obstacle() or "")
-    assert Agreement({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).resharding() is None
+    assert "cannot be resharded" in (RepairPlan({0: without, 1: None, 2: without}).obstacle() or "")
+    assert RepairPlan({0: UNDER_WAY, 1: UNDER_WAY, 2: UNDER_WAY}).resharding() is None
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_no_resharding_when_impossible_or_unneeded() -> None:
     ],
 )
 def test_unrecoverable_ring_reports_the_obstacle(members: dict[int, Position | None], why: str) -> None:
-    assert why in (Agreement(members).obstacle() or "")
+    assert why in (RepairPlan(members).obstacle() or "")
 
 
 def position(events: Sequence[tuple[str, int]], pairs: int, done: int, ahead: bool, first_is_lost: bool) -> Position:
@@ -138,7 +138,7 @@ def test_random_ring_breaks_end_in_agreement() -> None:
         for worker in range(world):
             ahead = rng.random() < 0.5
             members[worker] = None if worker in lost else position(events, pairs, stopped, ahead, 0 in lost)
-        agreement = Agreement(members)
+        agreement = RepairPlan(members)
         assert agreement.obstacle() is None, members
         for pair in range(pairs):
             has = {
@@ -150,13 +150,15 @@ def test_random_ring_breaks_end_in_agreement() -> None:
             for handover in agreement.handovers(pair):
                 assert handover.source in has
                 assert handover.receiver != handover.source
-                kind = {Content.MEANS: 0, Content.BUFFERS: 1, Content.MODEL: 2}[handover.what]
+                kind = {HandoverKind.MEANS: 0, HandoverKind.BUFFERS: 1, HandoverKind.MODEL: 2}[handover.what]
                 reached = (agreement.passes(pair), agreement.exchanges(pair), agreement.updates(pair))[kind]
                 assert has[handover.source][kind] == reached
             given = {(g.what, g.receiver) for g in agreement.handovers(pair)}
             for worker in range(world):
                 mine = has.get(worker)
-                assert (mine is None) == ((Content.MODEL, worker) in given)
-                assert (mine is None or mine[1] < agreement.exchanges(pair)) == ((Content.BUFFERS, worker) in given)
+                assert (mine is None) == ((HandoverKind.MODEL, worker) in given)
+                assert (mine is None or mine[1] < agreement.exchanges(pair)) == (
+                    (HandoverKind.BUFFERS, worker) in given
+                )
                 needs = agreement.passes(pair) > 0 and (mine is None or mine[0] < agreement.passes(pair))
-                assert needs == ((Content.MEANS, worker) in given)
+                assert needs == ((HandoverKind.MEANS, worker) in given)

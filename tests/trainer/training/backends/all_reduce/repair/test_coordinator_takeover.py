@@ -15,7 +15,7 @@ from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.telemetry import metrics
 from paceline.training.backends.all_reduce.repair.snapshot_files import SnapshotFiles
 from paceline.training.control.acceptor import Acceptor
-from paceline.training.control.gathering import Call, Gathering, JournaledCall
+from paceline.training.control.gathering import GatherCall, Gathering, JournaledCall
 from paceline.training.control.journal import Journal
 from paceline.training.control.membership import Membership
 from paceline.training.control.store_requests import Gather
@@ -45,15 +45,15 @@ def call(worker: int, number: int, call_site: int | None = None) -> JournaledCal
 def test_restored_gather_gives_all_workers_same_values() -> None:
     gatherer = gathering()
     gatherer.restore([call(0, 7), call(0, 8), call(1, 6), call(1, 7)])  # worker 0 has the answer to 7, and worker 1 not
-    assert gatherer.gather(1, Call(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
-    assert gatherer.gather(1, Call(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
-    assert gatherer.gather(0, Call(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
+    assert gatherer.gather(1, GatherCall(0, 7), "mean", "1:7", PEER) == ["0:7", "1:7"]
+    assert gatherer.gather(1, GatherCall(0, 8), "mean", "1:8", PEER) == ["0:8", "1:8"]
+    assert gatherer.gather(0, GatherCall(0, 8), "mean", "0:8", PEER) == ["0:8", "1:8"]
 
 
 def test_restored_gather_aligns_replacement_call_numbers() -> None:
     gatherer = gathering()
     gatherer.restore([call(0, 1000), call(0, 1001), call(1, 104, 999), call(1, 105, 1000)])
-    assert gatherer.gather(1, Call(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
+    assert gatherer.gather(1, GatherCall(0, 106, "#1001"), "mean", "1:106", PEER) == ["0:1001", "1:106"]
 
 
 def test_completed_gathers_are_not_reopened() -> None:

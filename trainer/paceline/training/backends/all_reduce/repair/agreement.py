@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 
-class Content(StrEnum):
+class HandoverKind(StrEnum):
     """A kind of data that one worker can send to another in a rebuilt ring, for one optimizer group."""
 
     MODEL = "model"  # With the optimizer's state.
@@ -59,12 +59,12 @@ class Position:
 class Handover:
     """One transfer of state from one worker to another in a rebuilt ring."""
 
-    what: Content
+    what: HandoverKind
     source: int
     receiver: int
 
 
-class Agreement:
+class RepairPlan:
     """The plan for continuing after a ring broke, which every worker computes from all workers' `Position`s.
 
     A replacement worker has no position.
@@ -162,11 +162,11 @@ class Agreement:
         for worker in sorted([*self._known, *self._replacements]):
             position = self._known.get(worker)
             if position is None:
-                out.append(Handover(Content.MODEL, model, worker))
+                out.append(Handover(HandoverKind.MODEL, model, worker))
             if position is None or position.exchanges[group] < self.exchanges(group):
-                out.append(Handover(Content.BUFFERS, buffers, worker))
+                out.append(Handover(HandoverKind.BUFFERS, buffers, worker))
             if means is not None and (position is None or position.passes[group] < self.passes(group)):
-                out.append(Handover(Content.MEANS, means, worker))
+                out.append(Handover(HandoverKind.MEANS, means, worker))
         return out
 
     def _farthest(self) -> list[Position]:

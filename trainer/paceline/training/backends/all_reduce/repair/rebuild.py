@@ -30,14 +30,14 @@ from paceline.base.transport.messages import parse, plain
 from paceline.diagnosis.probe import failure
 from paceline.training.backends.all_reduce.member import RingMember
 from paceline.training.backends.all_reduce.process_group import GroupMaker, RingGroup
-from paceline.training.backends.all_reduce.repair.agreement import Agreement, Content, Position, Shares
+from paceline.training.backends.all_reduce.repair.agreement import HandoverKind, Position, RepairPlan, Shares
 from paceline.training.backends.all_reduce.repair.data_shares import DataShares
 from paceline.training.backends.all_reduce.repair.group_recovery import GroupRecovery
 from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.training.backends.all_reduce.save_checks import SaveChecks
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 from paceline.training.model import state_values
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline_core.errors import PeerLost, RingMadeAnew
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.lifecycle.limits import ABORT_DELAY_SECONDS
@@ -58,7 +58,7 @@ class RingRecovery:
         store: RendezvousStore,
         backend: str,
         member: RingMember,
-        resume: Resume,
+        resume: ResumeState,
         shares: DataShares,
         save_checks: SaveChecks,
     ) -> None:
@@ -82,7 +82,7 @@ class RingRecovery:
         self._was_resharded = False
         self._able = launch.replaced and backend == GLOO and process_groups.can_rebuild()
         self.joins = launch.replaced and store.is_replacement()
-        self._agreement: Agreement | None = None
+        self._agreement: RepairPlan | None = None
         self.connections = self._begin()
 
     def _begin(self) -> set[int]:
@@ -340,24 +340,24 @@ class RingRecovery:
         if self._maker.owns_default and dist.is_initialized():
             dist.destroy_process_group()
 
-    def _meet_as_replacement(self) -> Agreement:
-        """Join the rendezvous as a replacement, and return the `Agreement` with the workers that have the weights."""
+    def _meet_as_replacement(self) -> RepairPlan:
+        """Join the rendezvous as a replacement, and return the `RepairPlan` with the workers that have the weights."""
         self._agreement = self._agree(None)
         if resharding := self._agreement.resharding():
             self._shares.joins(resharding)
         return self._agreement
 
-    def _agree(self, position: Position | None) -> Agreement:
+    def _agree(self, position: Position | None) -> RepairPlan:
         """Meet the other workers at the coordinator. Raises PeerLost if they cannot continue together."""
         before = ALONE if self.joins and self._agreement is None else self._maker.generation
         ring = self._store.regroup(before, None if position is None else plain(position))
         self._maker.start_generation(ring.generation, list(ring.members))
-        agreement = Agreement({w: None if each is None else parse(each, Position) for w, each in ring.members.items()})
+        agreement = RepairPlan({w: None if each is None else parse(each, Position) for w, each in ring.members.items()})
         if obstacle := agreement.obstacle():
             raise PeerLost(f"a worker was lost and cannot be replaced alone: {obstacle}")
         return agreement
 
-    def _form_ring(self, agreement: Agreement) -> Exception | None:
+    def _form_ring(self, agreement: RepairPlan) -> Exception | None:
         """Create the new groups and exchange what each worker lacks. Return the error if the ring breaks again."""
         try:
             self.socket_queues.replace(self._maker.make_default())
@@ -388,7 +388,7 @@ class RingRecovery:
             process_group.use_stream(stream)
             self.socket_queues.add(stream.descriptors())
 
-    def _hand_over(self, number: int, agreement: Agreement) -> None:
+    def _hand_over(self, number: int, agreement: RepairPlan) -> None:
         """Exchange the state that workers are missing for one optimizer group.
 
         Raises PeerLost if the data does not fit the group, or if this worker is ahead of those that it joins.
@@ -404,8 +404,8 @@ class RingRecovery:
                     f"cannot rejoin: worker-{own}'s snapshot (step {recovery.group.number}) is ahead of the ring (step "
                     f"{recovery.group.reached})"
                 )
-        sent = dict[Content, bytes]()
-        found = dict[Content, Any]()
+        sent = dict[HandoverKind, bytes]()
+        found = dict[HandoverKind, Any]()
         for handover in agreement.handovers(number):
             if handover.source == own:
                 data = sent[handover.what] = sent.get(handover.what) or state_values.encode(
@@ -416,16 +416,16 @@ class RingRecovery:
                 found[handover.what] = state_values.decode(
                     recovery.process_group.receive(self._maker.members.index(handover.source))
                 )
-        recovery.group.reducers[0].continue_from(passes, agreement.passes(number), found.get(Content.MEANS))
-        recovery.group.buffers.continue_from(exchanges, agreement.exchanges(number), found.get(Content.BUFFERS))
-        if Content.MODEL in found:
-            recovery.receive_state(found[Content.MODEL])
-            self._shares.receive_state(found[Content.MODEL]["data"])
+        recovery.group.reducers[0].continue_from(passes, agreement.passes(number), found.get(HandoverKind.MEANS))
+        recovery.group.buffers.continue_from(exchanges, agreement.exchanges(number), found.get(HandoverKind.BUFFERS))
+        if HandoverKind.MODEL in found:
+            recovery.receive_state(found[HandoverKind.MODEL])
+            self._shares.receive_state(found[HandoverKind.MODEL]["data"])
 
-    def _content(self, recovery: GroupRecovery, what: Content) -> Any:
-        if what is Content.MEANS:
+    def _content(self, recovery: GroupRecovery, what: HandoverKind) -> Any:
+        if what is HandoverKind.MEANS:
             return recovery.group.reducers[0].means()
-        if what is Content.BUFFERS:
+        if what is HandoverKind.BUFFERS:
             return recovery.group.buffers.packed()
         return recovery.content(self._requests) | {"data": self._shares.position_at_request}
 

@@ -32,7 +32,7 @@ class DataProgress(Message, frozen=True):
     divides: bool = False  # Its data can be redistributed.
 
 
-class Progress(Message, frozen=True):
+class ArrivalProgress(Message, frozen=True):
     """The fields of a worker's `Position`, its progress in the training, that the coordinator reads."""
 
     updates: list[int]
@@ -46,7 +46,7 @@ class Arrival(NamedTuple):
     incarnation: int
     before: int  # The generation of its previous group, or -1.
     position: dict[str, Any] | None = None  # As it was sent, for the other workers.
-    progress: Progress | None = None
+    progress: ArrivalProgress | None = None
     requester: Requester | None = None  # Its newest request and connection.
 
     @property
@@ -154,7 +154,7 @@ class Regrouping:
     def regroup(self, requester: Requester, request: Regroup, joined: Joined = lambda _: None) -> NewRing | None:
         """Wait for the others to form a group, for a worker whose group is broken or that has none. Raises PeerLost."""
         before = request.before
-        progress = None if request.position is None else parse(request.position, Progress)
+        progress = None if request.position is None else parse(request.position, ArrivalProgress)
         with self._membership.changed:
             meeting = self._meeting
             self._check_newest(requester, is_new=progress is None)
@@ -314,5 +314,5 @@ class Regrouping:
         )
 
 
-def _updates(progress: Progress) -> int:
+def _updates(progress: ArrivalProgress) -> int:
     return sum(progress.updates) + (len(progress.updates) if progress.between_steps else 0)

@@ -35,7 +35,7 @@ ARRAYS = {torch.float32, torch.float64}
 WATCHED_STEPS = 2  # Steps that are checked for clipping, in order to warn about it, even if nothing is sent early.
 
 
-class Stamp:
+class GradientStamp:
     """A fingerprint of some gradients, which shows later whether they have changed.
 
     It holds references to them, so that no other tensor can reuse their identity.
@@ -164,8 +164,8 @@ class GradientBuckets:
         return Finished([i for i, parameter in enumerate(self._parameters) if parameter.grad is None], not_finite, late)
 
     def _reset(self) -> None:
-        self._stamps: dict[BucketKey, Stamp] = {}
-        self._later: dict[BucketKey, Stamp] = {}  # Taken after another backward pass has changed a bucket.
+        self._stamps: dict[BucketKey, GradientStamp] = {}
+        self._later: dict[BucketKey, GradientStamp] = {}  # Taken after another backward pass has changed a bucket.
         self._sent: set[BucketKey] = set()
         self._was_captured = False  # A graph has captured a backward pass, whose replays run no hooks.
         # Per bucket, the first parameter with a non-finite gradient on the CPU.
@@ -191,7 +191,7 @@ class GradientBuckets:
                     if self._missing[key] == 0:
                         self._complete(key)
                     elif self._missing[key] < 0:
-                        self._later[key] = Stamp(self._of(key), None)
+                        self._later[key] = GradientStamp(self._of(key), None)
                         self._device.remember([index])
 
         return ready
@@ -205,7 +205,7 @@ class GradientBuckets:
         is_on_device = not all(map(_is_on_host, gradients)) and self._device.remember(self._members[key])
         own = not is_on_device and self._flat.keys().isdisjoint(self._members[key])  # The pieces are their own memory.
         pieces = self._pieces(bucket, slices) if own else None
-        self._stamps[key] = Stamp(gradients, pieces)
+        self._stamps[key] = GradientStamp(gradients, pieces)
         if self.overlap:
             self._sent.add(key)
             self._examine(key, slices)

@@ -24,7 +24,7 @@ from paceline.training.control.server_line import ServerLine
 from paceline.training.model import embeddings
 from paceline.training.model.description import describe, warn_of_frozen
 from paceline.training.recovery.dry_run import DryRun, dry_run
-from paceline.training.recovery.resume import Phase
+from paceline.training.recovery.resume import ResumePhase
 from paceline_core.errors import PeerLost, UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
@@ -217,7 +217,7 @@ class ServerSession(TrainingBackend, Generic[E]):
 
     def _publish(self, step: int, replayed_groups: int, state: bytes) -> None:
         snapshot = self.resume.snapshot
-        if snapshot is not None and snapshot.replay_until and self.resume.phase is Phase.REPLAYING:
+        if snapshot is not None and snapshot.replay_until and self.resume.phase is ResumePhase.REPLAYING:
             return  # Servers that resumed from a checkpoint do not know where this worker's replay ends.
         self.control.publish_snapshot(step, replayed_groups, state)
 

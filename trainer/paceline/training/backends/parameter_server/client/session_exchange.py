@@ -10,7 +10,7 @@ from paceline.training.backends.parameter_server.client.untrained_changes import
 from paceline.training.recovery.host import OptimizerGroup
 
 
-class Gradients(Protocol):
+class GradientSource(Protocol):
     """The gradients of one optimizer, as the backward pass produces them."""
 
     is_replaying: bool
@@ -33,7 +33,7 @@ class SessionExchange(OptimizerGroup, Protocol):
     update_seconds: float  # How long the slowest server takes for an update that a step waits for.
 
     @property
-    def gradients(self) -> Gradients:
+    def gradients(self) -> GradientSource:
         """Return the optimizer's gradients."""
 
     @property

@@ -73,7 +73,7 @@ class PendingLookups:
                     lookup.complete(pull.on(bank, lookup.device), positions)
 
 
-class Found(NamedTuple):
+class PulledLookup(NamedTuple):
     """A lookup, the pull that has its rows, and their positions in that pull."""
 
     lookup: Lookup
@@ -144,7 +144,7 @@ class TableGroup:
         """Return how many rows go into each chunk when a whole table is transferred."""
         return self._layout.piece_rows(table)
 
-    def start(self, lookups: Sequence[Lookup]) -> list[Found]:
+    def start(self, lookups: Sequence[Lookup]) -> list[PulledLookup]:
         """Request the rows that were not prefetched."""
         found = []
         by_bank = defaultdict[int, list[Lookup]](list)
@@ -161,11 +161,11 @@ class TableGroup:
             positions = groups[bank].inverse()
             start = 0
             for lookup in own:
-                found.append(Found(lookup, pull, bank, positions[start : start + len(lookup.ids)]))
+                found.append(PulledLookup(lookup, pull, bank, positions[start : start + len(lookup.ids)]))
                 start += len(lookup.ids)
         return found
 
-    def wait(self, found: Sequence[Found]) -> None:
+    def wait(self, found: Sequence[PulledLookup]) -> None:
         """Wait for the rows that `start` has requested. Raises PeerLost."""
         for pull in {each.pull for each in found}:
             seconds, latency = pull.wait()
@@ -220,10 +220,10 @@ class TableGroup:
         for table in self.tables:
             table.release()
 
-    def _find_prefetched(self, lookup: Lookup, bank: int) -> Found | None:
+    def _find_prefetched(self, lookup: Lookup, bank: int) -> PulledLookup | None:
         for pull in self._prefetched:
             if (positions := pull.find(bank, self._layout.keys(bank, [(lookup.table, lookup.ids)]))) is not None:
-                return Found(lookup, pull, bank, positions)
+                return PulledLookup(lookup, pull, bank, positions)
         return None
 
     def _pull(self, ids: Mapping[int, Sequence[tuple[int, Ids]]]) -> tuple[Pull, dict[int, table_layout.Groups]]:

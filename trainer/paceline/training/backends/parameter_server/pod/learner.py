@@ -23,7 +23,7 @@ from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.buffer_broadcast import Buffers
 from paceline.training.backends.all_reduce.direct_sum import connect
 from paceline.training.backends.all_reduce.process_group import RingGroup
-from paceline.training.backends.all_reduce.reducer import Reducer, Waits
+from paceline.training.backends.all_reduce.reducer import Reducer, WaitListener
 from paceline.training.backends.all_reduce.ring_optimizer import spread, with_sparse_gradients
 from paceline.training.control.collectives.rendezvous_store import RendezvousStore
 from paceline_core.lifecycle.launch import ProcessSettings
@@ -78,7 +78,7 @@ class Learner:
             gradients.use(self._tensor_group, star)
         return gradients
 
-    def reducer(self, names: Sequence[str], waits: Waits) -> Reducer:
+    def reducer(self, names: Sequence[str], waits: WaitListener) -> Reducer:
         """Create the reducer that averages the gradients."""
         gradients = self._launch.spec.gradients
         policy = BucketPolicy(gradients.bucket_bytes)

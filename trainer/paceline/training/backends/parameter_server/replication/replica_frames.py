@@ -24,11 +24,11 @@ from paceline.training.model.tensor_bytes import Data
 from paceline_core.errors import ProtocolError
 
 
-class Replica(Message, frozen=True, tag_field="what"):
+class ReplicaFrame(Message, frozen=True, tag_field="what"):
     """The base class of the payloads of REPLICA frames."""
 
 
-class WholeShard(Replica, frozen=True, tag="all"):
+class WholeShard(ReplicaFrame, frozen=True, tag="all"):
     """A message that announces a full copy of one optimizer group's shard."""
 
     group: int = msgspec.field(name="pair")
@@ -42,8 +42,8 @@ class SharedState(Message, frozen=True):
     unrepeatable: bool  # The workers' steps cannot be replayed from their snapshots.
 
 
-class ShardUpdate(Replica, frozen=True, tag="update"):
-    """A message that announces the update to a shard's next version. See `PreparedUpdate` and `Changes`."""
+class ShardUpdate(ReplicaFrame, frozen=True, tag="update"):
+    """A message that announces the update to a shard's next version. See `PreparedUpdate` and `ScriptChanges`."""
 
     group: int = msgspec.field(name="pair")
     version: int
@@ -59,7 +59,7 @@ class ShardUpdate(Replica, frozen=True, tag="update"):
     shared: SharedState
 
 
-class SnapshotCopy(Replica, frozen=True, tag="place"):
+class SnapshotCopy(ReplicaFrame, frozen=True, tag="place"):
     """A message from shard 0 that announces a worker's snapshot."""
 
     worker: int
@@ -68,7 +68,7 @@ class SnapshotCopy(Replica, frozen=True, tag="place"):
     optimizers: int
 
 
-class WorkerLeft(Replica, frozen=True, tag="left"):
+class WorkerLeft(ReplicaFrame, frozen=True, tag="left"):
     """A message from shard 0 that announces a worker's final state."""
 
     worker: int

@@ -14,13 +14,13 @@ from paceline.base.transport.frames import SNAPSHOT_LIMIT, UNREADABLE, FrameKind
 from paceline.training.backends.parameter_server.replication import replica_frames
 from paceline.training.backends.parameter_server.replication.replica_frames import (
     ANY_REPLICA,
-    Replica,
+    ReplicaFrame,
     ShardUpdate,
     SnapshotCopy,
     WholeShard,
     WorkerLeft,
 )
-from paceline.training.backends.parameter_server.server.prepared_update import Changes, PreparedUpdate
+from paceline.training.backends.parameter_server.server.prepared_update import PreparedUpdate, ScriptChanges
 from paceline.training.backends.parameter_server.server.shard import Shard
 from paceline.training.backends.parameter_server.server.untrained_tensors import UntrainedTensors
 from paceline.training.control.report_server import STATE_BYTES
@@ -125,7 +125,7 @@ class ReplicaHolder:
         with self.lock:
             self._closed = True
 
-    def _take(self, channel: Channel, message: Replica) -> None:
+    def _take(self, channel: Channel, message: ReplicaFrame) -> None:
         """Receive one message and acknowledge it. Work that can wait is done after the acknowledgement."""
         match message:
             case WholeShard():
@@ -216,7 +216,7 @@ def _received(channel: Channel, shard: Shard, update: ShardUpdate, mean: list[By
     untrained = replica_frames.receive_untrained(channel, shard)
     for bucket in buckets:
         replica_frames.receive_bucket(channel, FrameKind.PUSH, bucket.index, mean[bucket.index].view)
-    changes = Changes(update.worker, changed, values, state, untrained)
+    changes = ScriptChanges(update.worker, changed, values, state, untrained)
     return PendingUpdate(
         PreparedUpdate(update.version, settings, update.factor, float(update.scale), skipped, changes), mean, without
     )

@@ -25,8 +25,12 @@ from typing import Any, TypeVar
 
 from paceline.diagnosis.probe.process_trace import Update
 from paceline.training.backends.parameter_server.server.merging import Merging
-from paceline.training.backends.parameter_server.server.outcomes import Outcome, Outcomes, ReplyProgress
-from paceline.training.backends.parameter_server.server.prepared_update import Changes, Interrupted, PreparedUpdate
+from paceline.training.backends.parameter_server.server.outcomes import LaneOutcome, Outcomes, ReplyProgress
+from paceline.training.backends.parameter_server.server.prepared_update import (
+    Interrupted,
+    PreparedUpdate,
+    ScriptChanges,
+)
 from paceline.training.backends.parameter_server.server.sent_parameters import SentParameters
 from paceline.training.backends.parameter_server.server.shard import Push, Shard
 from paceline.training.backends.parameter_server.server.table_shard import TableShard, squares
@@ -273,7 +277,7 @@ class Executor:
                     self.is_replicated = False
                     self.pushes.pop(action.worker, None)  # Left over from its previous incarnation.
                     self._initialize(action)
-                    joined = Outcome(
+                    joined = LaneOutcome(
                         action.incarnation, 0, True, action.version, reached=action.step, watched=self._watched
                     )
                     self._send_current(action.worker, joined, joined=True)
@@ -281,7 +285,9 @@ class Executor:
                     if not self.rules.reads_parameters:
                         self.outcomes.request_again(action.worker)
                 case Refresh():
-                    refreshed = Outcome(action.incarnation, action.step, True, action.version, watched=self._watched)
+                    refreshed = LaneOutcome(
+                        action.incarnation, action.step, True, action.version, watched=self._watched
+                    )
                     self._send_current(action.worker, refreshed, joined=True)
                     if not self.rules.reads_parameters:  # As for Admit.
                         self.outcomes.request_again(action.worker)
@@ -289,7 +295,7 @@ class Executor:
                     self._postpone(action)
                 case Reject():
                     self.lowest = action.lowest
-                    rejected = Outcome(
+                    rejected = LaneOutcome(
                         action.incarnation, action.step, False, action.version, action.delay, action.reason
                     )
                     self._reject(action.worker, rejected)
@@ -359,7 +365,7 @@ class Executor:
         assert self.rules.replicate is not None, "the caller has checked this"
         scale = 1.0 if skipped else self._average_all(action.version, pushes)
         lowest = pushes.get(self.lowest)
-        changes = Changes(self.lowest)
+        changes = ScriptChanges(self.lowest)
         if lowest is not None:
             newest = lowest.version == action.version - 1
             changes = _changes(self.lowest, lowest, untrained[self.lowest], newest)
@@ -504,7 +510,7 @@ class Executor:
         reply = Reply(action.worker, action.incarnation, action.step, action.version, action.delay)
         self._send_current(action.worker, _outcome(reply, not push.applicable, ignored=False), touched=push.touched)
 
-    def _reject(self, worker: int, outcome: Outcome) -> None:
+    def _reject(self, worker: int, outcome: LaneOutcome) -> None:
         """Drop the gradient, but still apply any changes by the lowest worker's script."""
         push = self.pushes.pop(worker, None)
         untrained = self._sent_by(worker)
@@ -514,7 +520,9 @@ class Executor:
             self.unsound = True
         self._send_current(worker, outcome, touched=push.touched if push is not None else ())
 
-    def _send_current(self, worker: int, outcome: Outcome, joined: bool = False, touched: Collection[int] = ()) -> None:
+    def _send_current(
+        self, worker: int, outcome: LaneOutcome, joined: bool = False, touched: Collection[int] = ()
+    ) -> None:
         outcome.untrained = self.untrained.news(worker, joined, touched)
         outcome.lowest = self.lowest
         self._publish(worker, outcome)
@@ -529,7 +537,7 @@ class Executor:
                 self._sent.remember(self.lowest, index, self._watched)
         self.outcomes.advance(progress)
 
-    def _publish(self, worker: int, outcome: Outcome) -> None:
+    def _publish(self, worker: int, outcome: LaneOutcome) -> None:
         if self.tables:
             self.tables.hold(worker, outcome.version)
         self.outcomes.publish(worker, outcome)
@@ -539,17 +547,17 @@ def _unreported(worker: int, name: str, pushes: Mapping[int, Push]) -> NotFinite
     return NotFinite(f"{finiteness.of_gradient(worker, pushes[worker].step, name)}, and the worker did not report it")
 
 
-def _changes(worker: int, push: Push, untrained: Mapping[int, Data], newest: bool) -> Changes:
+def _changes(worker: int, push: Push, untrained: Mapping[int, Data], newest: bool) -> ScriptChanges:
     """Return the script's changes that a push carries.
 
     If other workers have updated the parameters since (`newest` is False), include only the parameters that certainly
     changed.
     """
     state = push.state if push.loaded else None
-    return Changes(worker, push.changed if newest else push.certain, push.values, state, untrained)
+    return ScriptChanges(worker, push.changed if newest else push.certain, push.values, state, untrained)
 
 
-def _outcome(reply: Reply, skipped: bool, ignored: bool) -> Outcome:
+def _outcome(reply: Reply, skipped: bool, ignored: bool) -> LaneOutcome:
     """Build the outcome of a decided push. `skipped` means that a non-finite gradient prevented the update."""
     reason = NONFINITE if skipped else ""
-    return Outcome(reply.incarnation, reply.step, not skipped, reply.version, reply.delay, reason, ignored=ignored)
+    return LaneOutcome(reply.incarnation, reply.step, not skipped, reply.version, reply.delay, reason, ignored=ignored)

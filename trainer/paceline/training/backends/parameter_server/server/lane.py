@@ -28,7 +28,7 @@ from paceline.training.backends.parameter_server.parameter_mirror import Paramet
 from paceline.training.backends.parameter_server.row_codec import Buffer
 from paceline.training.backends.parameter_server.server.executor import Executor
 from paceline.training.backends.parameter_server.server.incoming_push import IncomingPush, Key
-from paceline.training.backends.parameter_server.server.outcomes import Outcome
+from paceline.training.backends.parameter_server.server.outcomes import LaneOutcome
 from paceline.training.backends.parameter_server.server.shard import Push
 from paceline.training.backends.parameter_server.server.table_shard import TableShard
 from paceline.training.model import codec, optimizer_state, optimizers
@@ -58,7 +58,7 @@ class Frame(NamedTuple):
     more: bool = False
 
 
-class Request(NamedTuple):
+class LaneRequest(NamedTuple):
     """A join or push that waits for its outcome. The reply must send the buckets in `exact` uncompressed."""
 
     key: Key
@@ -133,7 +133,7 @@ class Lane:
             case _:
                 return self._bucket_sink(header)
 
-    def join(self, header: Header) -> Request:
+    def join(self, header: Header) -> LaneRequest:
         """Handle a JOIN."""
         key = (header.incarnation, header.step)
         first = self.worker == 0 and not self._executor.has_parameters
@@ -142,19 +142,19 @@ class Lane:
                 raise ProtocolError("bad_payload", "the HELLO does not say how each table is initialized")
             self._executor.tables.generate(self._seeded)
         if not self._incoming.commit(key, self.number, needs_buckets=first):
-            return Request(key, self.buckets, None)
+            return LaneRequest(key, self.buckets, None)
         if self.worker == 0:
             self._executor.receive_parameters()
-        return Request(key, self.buckets, Joined(self.worker, *key))
+        return LaneRequest(key, self.buckets, Joined(self.worker, *key))
 
-    def commit(self, header: Header, end: PushEnd) -> Request | None:
+    def commit(self, header: Header, end: PushEnd) -> LaneRequest | None:
         """Handle a COMMIT. Returns None for the changes after a script's last step, which have no outcome."""
         self._check_commit(header, end)
         key = (header.incarnation, header.step)
         # A script that clips or prunes its parameters must get back the values that it set.
         changed = self._shard.holds(frozenset(end.changed))
         if not self._incoming.commit(key, self.number, needs_buckets=not (end.final or end.late)):
-            return None if end.final else Request(key, changed, None)
+            return None if end.final else LaneRequest(key, changed, None)
         if not changed <= self._incoming.values.keys():
             raise ProtocolError("incomplete", "the push lists changed parameters but lacks their values")
         push = _push(header, end, self._incoming)
@@ -166,7 +166,7 @@ class Lane:
         self._executor.receive_push(self.worker, push)
         flags = end.partial, end.last, end.late
         rows = sum(len(bank.ids) for bank in push.rows.banks) if push.rows else 0
-        return Request(key, changed, Pushed(self.worker, *key, header.version, end.local, *flags), rows)
+        return LaneRequest(key, changed, Pushed(self.worker, *key, header.version, end.local, *flags), rows)
 
     def pull_buffer(self, header: Header) -> memoryview:
         """Return the memory for the payload of a PULL."""
@@ -184,7 +184,7 @@ class Lane:
         tables.read(ids, header.version, rows)
         return sum(map(len, ids)), rows.data
 
-    def answer(self, outcome: Outcome, local_steps: int) -> list[Frame]:
+    def answer(self, outcome: LaneOutcome, local_steps: int) -> list[Frame]:
         """Return the frames that start the reply to a request."""
         kind = FrameKind.APPLIED if outcome.accepted else FrameKind.REJECTED
         header = Header(kind, self._training, self.worker, outcome.incarnation, outcome.step, outcome.version)
@@ -206,7 +206,7 @@ class Lane:
             frames.append(Frame(Header(FrameKind.STATICS, self._training), untrained, more=bool(self.buckets)))
         return frames
 
-    def parameters(self, request: Request, outcome: Outcome, bucket: int) -> Frame:
+    def parameters(self, request: LaneRequest, outcome: LaneOutcome, bucket: int) -> Frame:
         """Return one bucket of a reply, which must be ready."""
         header = Header(FrameKind.PARAMETERS, self._training, bucket=bucket, version=outcome.version)
         current = self._executor.reply_buffer(self.worker, bucket)

@@ -19,7 +19,7 @@ class ReplyProgress:
 
 
 @dataclass
-class Outcome:
+class LaneOutcome:
     """The result of a worker's push or join. The first `progress.ready` parameter buckets can already be sent."""
 
     incarnation: int
@@ -42,7 +42,7 @@ class Outcomes:
     """Each worker's latest outcome. The executor thread publishes, connections wait, and any thread may call `fail`."""
 
     def __init__(self) -> None:
-        self.latest: dict[int, Outcome] = {}
+        self.latest: dict[int, LaneOutcome] = {}
         self.failure: Exception | None = None
         self._save: Save | None = None  # The checkpoint that needs the workers' states.
         self._asked = set[int]()  # Workers that were already asked for theirs.
@@ -60,7 +60,7 @@ class Outcomes:
         """Repeat the request for a worker's state, which may have been lost with its previous incarnation."""
         self._asked.discard(worker)
 
-    def publish(self, worker: int, outcome: Outcome) -> None:
+    def publish(self, worker: int, outcome: LaneOutcome) -> None:
         """Wake the connections that wait for a worker's outcome."""
         if self._save is not None and worker not in self._asked:
             self._asked.add(worker)
@@ -88,7 +88,7 @@ class Outcomes:
         last = self.latest.get(worker)
         return last is not None and (last.incarnation, last.step) == (incarnation, step)
 
-    def wait(self, worker: int, incarnation: int, step: int, timeout: float) -> Outcome | None:
+    def wait(self, worker: int, incarnation: int, step: int, timeout: float) -> LaneOutcome | None:
         """Wait for the outcome of a push. Returns None after `timeout` seconds."""
         with self._news:
             decided = self._news_for[worker].wait_for(
@@ -98,7 +98,7 @@ class Outcomes:
                 raise self.failure
             return self.latest[worker] if decided else None
 
-    def wait_for_bucket(self, outcome: Outcome, bucket: int) -> None:
+    def wait_for_bucket(self, outcome: LaneOutcome, bucket: int) -> None:
         """Wait until a bucket of the reply can be sent."""
         if outcome.progress.ready > bucket:
             return

@@ -14,7 +14,7 @@ class Interrupted(Exception):
 
 
 @dataclass(frozen=True)
-class Changes:
+class ScriptChanges:
     """The changes that the lowest worker's script made between two steps, as applied to one shard."""
 
     worker: int
@@ -40,7 +40,7 @@ class PreparedUpdate:
     factor: float  # Multiplies the learning rate.
     scale: float  # Multiplies the gradient.
     skipped: bool  # If True, only `changes` is applied.
-    changes: Changes
+    changes: ScriptChanges
     first: int = 0  # The lowest worker that pushed. Its buffer may hold the mean.
 
     def apply(self, shard: Shard, untrained: UntrainedTensors, updated: Callable[[int], None] = lambda _: None) -> None:

@@ -18,16 +18,16 @@ from paceline.base.files import bounded_reading
 from paceline.base.files.buffering_log import BufferingLog
 from paceline.base.terminal.text import printable
 from paceline.base.transport.messages import parse
-from paceline.training.backends.parameter_server.messages import Order
+from paceline.training.backends.parameter_server.messages import OrderedEvent
 from paceline.training.recovery.legacy_replay import LEGACY_COLUMNS
 from paceline_core.errors import ProtocolError, ReplayError, SpecError
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.updates.events import Action, Elapsed, Event, Gathered, Gathers, Joined, Left, Pushed, Wanted
-from paceline_core.updates.replay import Entry, Replay, entries
+from paceline_core.updates.replay import ArrivalEntry, Replay, entries
 from paceline_core.updates.state_machine import StateMachine
 
 Key = tuple[str, int, int, int]  # Event type, worker, incarnation and step.
-COLUMNS = list(Entry._fields)
+COLUMNS = list(ArrivalEntry._fields)
 MESSAGES: Mapping[str, Any] = {kind.__name__: kind for kind in (*get_args(Event), *get_args(Action))}
 MAX_DIGITS = 19  # Enough for a 64-bit number.
 
@@ -76,7 +76,7 @@ class ArrivalLog:
             self._file.close()
 
 
-def read_arrivals(path: Path, limit: int | None = None) -> list[Entry]:
+def read_arrivals(path: Path, limit: int | None = None) -> list[ArrivalEntry]:
     """Read an arrival log, or its first `limit` entries. Raises ReplayError if it is missing or malformed."""
     try:
         file = bounded_reading.opened(path.parent, path.name)
@@ -103,12 +103,12 @@ def _lines(file: BinaryIO) -> Iterator[str]:
         yield line
 
 
-def _entry(row: Sequence[str]) -> Entry:
+def _entry(row: Sequence[str]) -> ArrivalEntry:
     if len(row) != len(COLUMNS) or any(len(number) > MAX_DIGITS for number in (*row[1:-2], row[-1])):
         raise ValueError(f"{printable(','.join(row), 60)!r} is not a valid row")
     kind, *numbers, reason, local = row
     version, worker, incarnation, step, delay = map(int, numbers)
-    return Entry(kind, version, worker, incarnation, step, delay, reason, int(local))
+    return ArrivalEntry(kind, version, worker, incarnation, step, delay, reason, int(local))
 
 
 class Sequencer:
@@ -175,14 +175,14 @@ def machine(launch: ProcessSettings, group: int, version: int) -> Machine:
     return StateMachine(knobs, launch.world_size, version)
 
 
-def to_wire(group: int, event: Event, actions: Sequence[Action] = ()) -> Order:
+def to_wire(group: int, event: Event, actions: Sequence[Action] = ()) -> OrderedEvent:
     """Return the message for an order, or for an arrival if there are no actions."""
-    return Order(group, _pack(event), tuple(map(_pack, actions)))
+    return OrderedEvent(group, _pack(event), tuple(map(_pack, actions)))
 
 
 def from_wire(payload: dict[str, Any]) -> tuple[int, Event, list[Action]]:
     """Decode an order. Raises ProtocolError."""
-    order = parse(payload, Order, "order")
+    order = parse(payload, OrderedEvent, "order")
     return order.group, _unpack(order.event), [_unpack(action) for action in order.actions]
 
 

@@ -35,9 +35,9 @@ from paceline.training.backends.parameter_server.row_codec import SECONDS
 from paceline.training.backends.parameter_server.server import memory_budget, resources
 from paceline.training.backends.parameter_server.server.executor import Executor
 from paceline.training.backends.parameter_server.server.incoming_push import IncomingPush
-from paceline.training.backends.parameter_server.server.lane import Lane, Request
+from paceline.training.backends.parameter_server.server.lane import Lane, LaneRequest
 from paceline.training.backends.parameter_server.server.ordering import Ordering
-from paceline.training.backends.parameter_server.server.outcomes import Outcome, waited_for
+from paceline.training.backends.parameter_server.server.outcomes import LaneOutcome, waited_for
 from paceline.training.backends.parameter_server.server.row_history import RowHistory
 from paceline.training.backends.parameter_server.server.shard import Shard
 from paceline.training.backends.parameter_server.server.table_shard import TableShard
@@ -210,7 +210,7 @@ class WorkerConnection:
             self.connections.metrics.add(metrics.ROWS, request.rows, "pushed")
         self._reply(request, self.connections.launch.step_limit)
 
-    def _outcome(self, key: tuple[int, int], timeout: float) -> Outcome:
+    def _outcome(self, key: tuple[int, int], timeout: float) -> LaneOutcome:
         """Wait for the outcome of a push or join.
 
         The timeout is suspended while a lost worker's replacement is starting, while other workers keep making local
@@ -248,7 +248,7 @@ class WorkerConnection:
             return time.monotonic() < self.connections.statistics.stepped + timeout
         return self.connections.membership.awaits_replacement()
 
-    def _reply(self, request: Request, timeout: float) -> None:
+    def _reply(self, request: LaneRequest, timeout: float) -> None:
         """Pass a complete request to `Ordering`, wait for its outcome, and send that and the parameters."""
         ordering = self.connections.ordering
         if request.arrived is not None:
