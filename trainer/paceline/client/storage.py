@@ -307,13 +307,8 @@ class TemporaryPod:
             self._stack.close()
             self._created = self._stack.enter_context(_running(self._api, self._claim, pod))
             self.python = injection.OWN_PYTHON
-        elif self.python == injection.OWN_PYTHON and injection.NO_OWN_PYTHON.search(error):
-            self.python = injection.PYTHON
-        elif self.python == injection.PYTHON and lacks_python:
-            self.python = injection.FALLBACK_PYTHON
-        else:
-            return False
-        return True
+            return True
+        return False
 
 
 @contextmanager
