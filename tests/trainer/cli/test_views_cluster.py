@@ -86,7 +86,7 @@ PENDING = a_resource(phase="Pending", message="0 of 5 pods have started", step=N
             "no worker table, because digits-ps-0 does not answer (error trying to reach service",
         ),
         (a_resource(), TIMEOUT, 0, "the API server cannot reach digits-ps-0"),
-        (a_resource(), (404, "/metrics"), 0, "digits-ps-0 has no such page: it runs an older version of Paceline"),
+        (a_resource(), (404, "/metrics"), 0, "digits-ps-0 does not answer (the server could not find"),
         (a_resource(), (200, {"a": 1}), 2, "digits-ps-0: returned an invalid status"),
         (
             a_resource(phase="Failed", message="worker-1: out of memory"),

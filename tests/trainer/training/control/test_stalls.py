@@ -116,7 +116,7 @@ def test_stacks_command_collects_from_cluster_pods(
         "workers 0,3 (most recent call last):",
         '  File "/app/train.py", line 30, in step',
     ]
-    assert "no stack of worker-2: test-worker-1 has no such page: it runs an older version" in output.err
+    assert "no stack of worker-2: test-worker-1 does not answer (the server could not find" in output.err
 
 
 SCRIPT = """
