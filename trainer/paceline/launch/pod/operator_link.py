@@ -190,7 +190,7 @@ class OperatorLink:
         unread: dict[socket.socket, bytes] = {}  # The unfinished line of each connection, oldest first.
         try:
             while True:
-                for ready in select.select([self._listener, *unread], [], [])[0]:
+                for ready in _readable([self._listener, *unread]):
                     if ready is self._listener:
                         with suppress(ConnectionError):
                             unread[_accepted(self._listener)] = b""
@@ -240,6 +240,15 @@ class OperatorLink:
                 self._links.remove(connection)
                 self._unlinked_at = time.monotonic()
         connection.close()
+
+
+def _readable(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Wait until some of the sockets can be read, and return those. Unlike select, poll takes any descriptor."""
+    poll = select.poll()
+    for each in sockets:
+        poll.register(each, select.POLLIN)
+    ready = dict(poll.poll())
+    return [each for each in sockets if each.fileno() in ready]
 
 
 def is_operator_too_old(environment: Mapping[str, str]) -> bool:
