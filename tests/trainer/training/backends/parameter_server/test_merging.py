@@ -1,10 +1,12 @@
-"""The outer optimizer's momentum gain and clipping."""
+"""The outer optimizer's momentum gain and clipping, and changes that miss their update."""
+
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from paceline.training.backends.parameter_server.local_steps.exchange import outer_optimizer
-from paceline.training.backends.parameter_server.server.merging import gain
+from paceline.training.backends.parameter_server.server.merging import Merging, gain
 from paceline.training.backends.parameter_server.server.shard import Shard
 from paceline.training.model.description import describe
 from paceline_core.knobs import LocalRounds
@@ -41,3 +43,17 @@ def test_merged_buffers_are_excluded_from_clipping() -> None:
     shard.step(0, signature.settings, 1.0, scale=0.5)
     moved = sorted(float((was - leaf.detach())[0]) for was, leaf in zip(before, shard.leaves[0], strict=True))
     assert moved == [0.5, 0.5, 1.0]
+
+
+def test_late_change_counts_in_one_update_only() -> None:
+    model = torch.nn.Linear(1, 1, bias=False)
+    shard = Shard(describe(model, outer_optimizer(PLAIN, list(model.parameters()), [])), 0, 1, 1 << 20)
+    shard.received = lambda worker, index: SimpleNamespace(slices=[torch.zeros(1)])
+    shard.gradients = lambda worker: [SimpleNamespace(slices=[torch.full((1,), 2.0)])]
+    push = SimpleNamespace(weight=1.0, version=0, absent=())
+    merging = Merging(shard, PLAIN)
+    for version in range(2):
+        merging.postpone(1, push)
+        merging.average(0, {0: push}, version)
+        assert shard.leaves[0][0].grad.item() == 1.0
+        merging.updated(1.0)
