@@ -173,7 +173,7 @@ screenshots-pages: $(READY) ## only those of the live page and the reports (need
 screenshots-dashboards: DRAW = env -u KUBECONFIG CI=true PACELINE_PICTURES=$(CURDIR)/docs/images $(BIN)/pytest
 screenshots-dashboards: $(READY) ## only those of the dashboards and the story; starts and stops the test cluster (needs `make tools`)
 	@$(DRAW) -m sweep tests/observability/test_drawn_dashboard.py
-	@trap 'tests/cluster/cluster down' EXIT; tests/cluster/start --no-training && $(DRAW) tests/cluster/test_monitoring.py tests/cluster/test_record.py
+	@trap 'tests/cluster/cluster down' EXIT; tests/cluster/start --no-training && $(DRAW) -m cluster tests/cluster/test_monitoring.py tests/cluster/test_record.py
 
 crd: $(READY) ## regenerate manifests/crd.yaml and the chart's copy from the specification
 	@$(BIN)/python -m paceline_operator.definition.crd

@@ -98,7 +98,6 @@ def test_recipe_strategy_passes_the_contract_tests(copy: Copy) -> None:
     assert "2 passed" in output, output
 
 
-@pytest.mark.sweep
 def test_recipe_strategy_trains_and_names_the_slow_worker(copy: Copy) -> None:
     (copy.folder / "train.py").write_text(script(80, 0.06))
     document = manifest([sys.executable, "train.py"], strategy="Share", workers=4)

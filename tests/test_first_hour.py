@@ -152,7 +152,6 @@ while not paceline.mean(float(pathlib.Path("stop").exists())):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_tuning_commands_profile_a_running_training(tmp_path: Path) -> None:
     """The command for a cluster is covered by tests/trainer/cli/test_profile.py."""
     (tmp_path / "train.py").write_text(ENDLESS)
@@ -194,7 +193,6 @@ def test_make_run_trains_the_trainer_example(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_first_tutorial_resumes_after_ctrl_c(tmp_path: Path) -> None:
     """tests/cluster/test_tutorial.py runs the page's other commands."""
     shutil.copytree(ROOT / "manifests/examples/trainer", tmp_path, dirs_exist_ok=True)

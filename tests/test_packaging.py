@@ -168,7 +168,6 @@ def test_readme_install_runs_and_observes_a_script(built: Path, tmp_path: Path, 
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_make_release_sets_the_version_everywhere(tmp_path: Path) -> None:
     files = run("git", "ls-files", cwd=ROOT).splitlines()
     for name in files:

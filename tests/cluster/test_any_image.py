@@ -128,7 +128,6 @@ def test_old_conda_environment_off_the_path_trains_as_root_and_is_measured(basel
     assert survives_a_kill(baseline, "conda")["ranks"] == 2
 
 
-@pytest.mark.sweep
 @pytest.mark.exclusive
 def test_prometheus_has_the_gradient_latency_of_each_rank_on_torch_2_4(baseline, conda_image, tmp_path):
     image = build(tmp_path, "localhost/old-torch:1", f"FROM {conda_image}", "ENV PATH=/opt/conda/bin:/usr/bin:/bin")
@@ -164,7 +163,6 @@ def test_restricted_namespace_admits_other_users_and_advises_on_root(trainings, 
     assert "runAsUser: 1000" in status["message"]
 
 
-@pytest.mark.sweep
 def test_submit_installs_requirements_for_an_old_python_as_root(baseline, conda_image, tmp_path):
     image = build(tmp_path, "localhost/old-torch:1", f"FROM {conda_image}", "ENV PATH=/opt/conda/bin:/usr/bin:/bin")
     user = a_user(baseline, tmp_path, "alice", "--clusterrole=edit")
@@ -180,7 +178,6 @@ def test_submit_installs_requirements_for_an_old_python_as_root(baseline, conda_
     assert answer.read_text().startswith("42 2.4")
 
 
-@pytest.mark.sweep
 @pytest.mark.exclusive
 def test_cluster_without_a_runtime_image_uses_the_images_paceline_and_may_refuse_root(baseline, tmp_path):
     once(tmp_path, STOCK_IMAGE, lambda: images("stock"))

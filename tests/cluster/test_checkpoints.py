@@ -60,7 +60,6 @@ for process in pathlib.Path("/proc").glob("[0-9]*"):
 
 
 @OWN_ONLY
-@pytest.mark.sweep
 def test_killed_server_resumes_from_its_shard_replica(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     plain = a_training(epochs=EPOCHS, steps=100_000, servers=2, resume="Never")
     manifest = deepcopy(plain)
@@ -121,7 +120,6 @@ def test_lost_worker_is_replaced_and_weights_match(
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-@pytest.mark.sweep
 def test_lost_coordinator_is_replaced_while_workers_run(
     trainings: Trainings, volume: None, tmp_path: Path, deleted: bool
 ) -> None:
@@ -157,7 +155,6 @@ if os.environ["PACELINE_ORDINAL"] == "1":
 """
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("take", [taken_by_a_user, killed])
 def test_worker_lost_after_finishing_causes_no_restart(
     trainings: Trainings, volume: None, take: Callable[[Trainings], None]
@@ -213,7 +210,6 @@ def test_drained_and_then_scaled_training_repeats_no_update(trainings: Trainings
     assert "the weight is 400.0" in trainings.kubectl("logs", f"{NAME}-worker-0")
 
 
-@pytest.mark.sweep
 def test_suspended_training_resumes_from_its_checkpoint(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=EPOCHS, steps=40, resume="Never")
     trainings.apply(manifest)
@@ -234,7 +230,6 @@ def test_suspended_training_resumes_from_its_checkpoint(trainings: Trainings, vo
     ("mode", "sizes"),
     [("Synchronous", (3, 1)), ("AllReduce", (3, 1)), ("Asynchronous", (3, 1))],
 )
-@pytest.mark.sweep
 def test_scaling_workers_resumes_from_a_checkpoint(
     trainings: Trainings, volume: None, mode: str, sizes: tuple[int, ...]
 ) -> None:
@@ -264,7 +259,6 @@ def test_scaling_workers_resumes_from_a_checkpoint(
 
 @OWN_ONLY
 @pytest.mark.exclusive
-@pytest.mark.sweep
 @pytest.mark.parametrize("ring", [False, True], ids=["servers", "ring"])
 def test_training_continues_while_replacement_is_unschedulable(trainings: Trainings, volume: None, ring: bool) -> None:
     manifest = a_training(epochs=12, steps=100_000, resume="Never")
@@ -295,7 +289,6 @@ def trains(trainings: Trainings, attempt: int) -> dict[str, Any] | None:
     return status if fits and "resumedFrom" in status.get("checkpoint", {}) else None
 
 
-@pytest.mark.sweep
 def test_recreated_training_resumes_unless_resume_is_never(trainings: Trainings, volume: None, tmp_path: Path) -> None:
     manifest = a_training(epochs=3, steps=50)
     trainings.apply(manifest)

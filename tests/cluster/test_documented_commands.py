@@ -142,7 +142,6 @@ def test_monitoring_page_commands_install_the_monitors(prometheus_operator: None
 @pytest.mark.exclusive
 @pytest.mark.scalable  # The sweep runs it with the full trainer image.
 @pytest.mark.timeout(1800)
-@pytest.mark.sweep
 def test_kubernetes_page_commands_build_install_and_train(trainings: Trainings) -> None:
     """Run them with the project's image names, and with the same images under another registry."""
     typed = lines(ROOT / "docs/kubernetes.md")

@@ -12,7 +12,6 @@ dist.barrier() if dist.get_rank() == 1 else dist.all_reduce(torch.ones(8))
 """
 
 
-@pytest.mark.sweep  # CI explains a mismatch in a local run, and a hang in pods in test_submit_frameworks.py.
 def test_mismatched_collective_is_explained_after_its_timeout(trainings: Trainings) -> None:
     trainings.apply(training("differs", ["python", "-c", DIFFERS], workers=2, strategy="AllReduce", backoffLimit=0))
     status = trainings.wait("differs")

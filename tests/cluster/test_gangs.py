@@ -49,7 +49,6 @@ def test_missing_gang_scheduler_is_reported(trainings):
     assert trainings.pods("gang") == []
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(1800)
 def test_two_gangs_needing_all_gpus_run_in_turn(trainings, tmp_path):
     gpu = "gang.example/gpu"

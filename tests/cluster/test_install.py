@@ -30,7 +30,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 OWN_IMAGE = "registry.example.com/team/mine:1"
 
 
-@pytest.mark.sweep
 def test_helm_test_runs_a_real_training(cluster: None) -> None:
     helm("test", "paceline")
     assert "Succeeded" in kubectl("get", "pod", "-n", SYSTEM, "paceline-test", "-o", "jsonpath={.status.phase}")
@@ -53,7 +52,6 @@ def test_operator_image_is_small_and_non_root(cluster: None) -> None:
 
 
 @OWN_ONLY
-@pytest.mark.sweep
 def test_documented_dockerfile_builds_a_working_image(trainings: Trainings, tmp_path: Path) -> None:
     lines = re.search(r"```dockerfile\n(.*?)```", (ROOT / "docs/own-image.md").read_text(), re.S)
     assert lines is not None
@@ -113,7 +111,6 @@ def alone(trainings: Trainings) -> Iterator[Trainings]:
 
 
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_namespaced_operator_needs_no_rights_elsewhere(alone: Trainings, trainings: Trainings) -> None:
     trainings.apply(training("elsewhere", ["sleep", "1"]))
     alone.apply(training("here", ["python", "-c", "print('no training')"]))

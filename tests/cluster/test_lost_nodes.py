@@ -122,7 +122,6 @@ def test_training_recovers_from_a_power_loss(
         check_event_has_the_repeated_steps(trainings, each)
 
 
-@pytest.mark.sweep
 def test_command_job_trains_on_without_its_coordinators_node(start: Start) -> None:
     (job,) = start(Layout("command", control=VICTIM))
     fault = inject("node", "power-off", VICTIM)
@@ -131,7 +130,6 @@ def test_command_job_trains_on_without_its_coordinators_node(start: Start) -> No
     assert job.status()["restarts"] == 0
 
 
-@pytest.mark.sweep
 def test_worker_that_is_cut_off_makes_no_step_beside_its_replacement(start: Start) -> None:
     placed = start(*ONE_WORKER)
     wait_for_recovery(placed, inject("node", "cut", VICTIM))
@@ -143,7 +141,6 @@ def test_worker_that_is_cut_off_makes_no_step_beside_its_replacement(start: Star
     check_only_the_victims_pods_were_recreated(placed)
 
 
-@pytest.mark.sweep
 def test_old_copy_of_an_evicted_training_ends_at_its_next_checkpoint(start: Start) -> None:
     placed = start(*(Layout(kind, VICTIM, (VICTIM, VICTIM), tolerated_seconds=20) for kind in ("ring", "servers")))
     wait_for_recovery(placed, inject("node", "cut", VICTIM))
@@ -154,7 +151,6 @@ def test_old_copy_of_an_evicted_training_ends_at_its_next_checkpoint(start: Star
         assert len(beside) <= CHECKPOINT_STEPS + 2, beside  # A checkpoint is written while the next steps run.
 
 
-@pytest.mark.sweep
 def test_one_end_of_a_broken_link_is_moved(start: Start) -> None:
     placed = start(*(Layout(kind, workers=(PEER, VICTIM)) for kind in ("command", "ring")))
     open_nodes(PEER)
@@ -163,7 +159,6 @@ def test_one_end_of_a_broken_link_is_moved(start: Start) -> None:
         assert each.recreated() in ({"worker-0"}, {"worker-1"})
 
 
-@pytest.mark.sweep
 def test_training_without_a_spare_node_says_so_and_continues_after_a_boot(start: Start) -> None:
     placed = start(*ONE_WORKER, spare=False)
     fault = inject("node", "power-off", VICTIM)
@@ -177,7 +172,6 @@ def test_training_without_a_spare_node_says_so_and_continues_after_a_boot(start:
     assert {pod["spec"]["nodeName"] for each in placed for pod in each.replacements()} == {VICTIM}
 
 
-@pytest.mark.sweep
 def test_templates_own_toleration_keeps_its_wait(start: Start) -> None:
     tolerated = 150
     placed = start(*(Layout(kind, workers=(SAFE, VICTIM), tolerated_seconds=tolerated) for kind in KINDS))
@@ -188,7 +182,6 @@ def test_templates_own_toleration_keeps_its_wait(start: Start) -> None:
     wait_for_recovery(placed, fault, AFTER_EVICTION)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("away", HARMLESS)
 def test_outage_of_kubernetes_costs_no_step_and_no_pod(start: Start, away: str) -> None:
     fault, repair, seconds, layouts = HARMLESS[away]
@@ -205,7 +198,6 @@ def test_outage_of_kubernetes_costs_no_step_and_no_pod(start: Start, away: str) 
     assert [(each.recreated(), each.status()["failures"]) for each in placed] == [(set(), [])] * len(placed)
 
 
-@pytest.mark.sweep
 def test_brief_outage_of_a_nodes_network_restarts_nothing(start: Start) -> None:
     (job,) = start(Layout("command", workers=(SAFE, VICTIM)))
     inject("node", "cut", VICTIM)

@@ -223,7 +223,6 @@ def paceline(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", MODES)
-@pytest.mark.sweep_except("ring")
 def test_top_and_trace_work_without_prometheus(watched: Watched, name: str, tmp_path: Path) -> None:
     where = (name, "-n", watched.trainings.namespace)
     page = paceline("top", *where)
@@ -273,7 +272,6 @@ while True:
 """
 
 
-@pytest.mark.sweep  # The tests of the probe and of the diagnosis cover throttling without a pod.
 def test_pod_under_a_tight_cpu_limit_is_named_with_that_evidence(watched: Watched) -> None:
     """This must follow all tests that need the fixture's trainings, because it deletes them to free the CPUs."""
     trainings = watched.trainings
@@ -348,7 +346,6 @@ while True:
 """
 
 
-@pytest.mark.sweep  # The next test scrapes the same probe's metrics.
 def test_prometheus_names_the_slow_rank_of_an_observed_job(watched: Watched, trainings: Trainings) -> None:
     watched.trainings.kubectl("delete", "dt", "--all", "--wait=false")  # This frees the CPUs.
     _, service, job = yaml.safe_load_all((ROOT / "manifests/observed-job.yaml").read_text())

@@ -97,7 +97,6 @@ def test_image_without_paceline_gets_a_copy_and_the_same_weights(trainings: Trai
     assert re.search(r"Normal .* the image lacks Paceline, .* localhost/paceline/runtime:", events), events
 
 
-@pytest.mark.sweep
 def test_command_in_an_image_without_paceline_is_measured(trainings: Trainings, stock) -> None:
     built_in = under_command("built-in", DDP, "--steps 40")
     built_in["spec"]["injectPaceline"] = "Never"
@@ -108,7 +107,6 @@ def test_command_in_an_image_without_paceline_is_measured(trainings: Trainings, 
     assert "Paceline's" not in log
 
 
-@pytest.mark.sweep
 def test_measured_script_keeps_the_images_old_packages(trainings: Trainings, stock, tmp_path: Path) -> None:
     old = ["pydantic==1.10.26", "safetensors==0.5.3", "--no-deps", "--target", str(tmp_path / "old")]
     subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--isolated", *old], check=True, env={})
@@ -124,7 +122,6 @@ def test_measured_script_keeps_the_images_old_packages(trainings: Trainings, sto
     assert "versions 2." in log
 
 
-@pytest.mark.sweep
 def test_submit_to_an_image_with_only_python3(trainings: Trainings, stock, tmp_path: Path) -> None:
     image = derived(tmp_path, "python3-only", f"RUN rm /usr/bin/python {SITE_PACKAGES}/numpy*")
     user = a_user(trainings, tmp_path, "alice", "--clusterrole=edit")
@@ -143,7 +140,6 @@ def test_submit_to_an_image_with_only_python3(trainings: Trainings, stock, tmp_p
         assert final_weight(user.folder / user.paceline("download stored").splitlines()[-1].partition(":")[0]) == 10
 
 
-@pytest.mark.sweep
 def test_restart_in_place_does_not_copy_again(trainings: Trainings, stock) -> None:
     fails_once = "\nimport os\nif not os.path.exists('/tmp/failed'): open('/tmp/failed', 'w'); raise RuntimeError"
     script = linear(5).replace("    paceline.report(loss=loss)", fails_once.replace("\n", "\n    "))
@@ -172,7 +168,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("name", REFUSED)
 def test_unsupported_image_fails_without_a_restart(trainings: Trainings, stock, tmp_path: Path, name: str) -> None:
     lines, expected = REFUSED[name]
@@ -182,7 +177,6 @@ def test_unsupported_image_fails_without_a_restart(trainings: Trainings, stock, 
     assert expected in status["message"]
 
 
-@pytest.mark.sweep
 @pytest.mark.exclusive
 def test_training_waits_until_the_runtime_image_is_corrected(trainings: Trainings) -> None:
     trainings.kubectl("patch", "serviceaccount", "default", "-p", '{"imagePullSecrets": [{"name": "of-team"}]}')

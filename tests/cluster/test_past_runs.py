@@ -32,7 +32,6 @@ def user(trainings: Trainings, tmp_path: Path) -> User:
 
 
 @OWN_ONLY
-@pytest.mark.sweep_except("volume")
 @pytest.mark.parametrize("kind", ["volume", "s3"])
 def test_deleted_trainings_are_listed_compared_and_repeated(
     trainings: Trainings,

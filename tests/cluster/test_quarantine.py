@@ -22,7 +22,6 @@ for step in range(1, 600):
 """
 
 
-@pytest.mark.sweep
 def test_quarantined_pod_is_replaced(trainings: Trainings) -> None:
     """Only the first pod, created within 20 s of the start, produces NaN gradients."""
     trainings.apply(training("odd", ["python", "-c", SCRIPT], workers=2, strategy="Asynchronous"))

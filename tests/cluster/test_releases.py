@@ -162,7 +162,6 @@ def test_training_survives_upgrade_from_the_released_chart(released_chart: None)
 
 
 @pytest.mark.exclusive
-@pytest.mark.sweep  # tests/releases/test_resources.py upgrades the same two jobs on a fake API server.
 def test_command_jobs_survive_upgrade_from_the_released_chart(released_chart: None) -> None:
     images("stock")
     images("release", NEWEST, DEFAULT_PREFIX, "runtime")
@@ -206,7 +205,6 @@ def test_image_before_the_oldest_supported_release_is_refused(trainings: Trainin
 
 
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_training_survives_a_rollback_to_the_released_chart(released_chart: None) -> None:
     trainer = f"{DEFAULT_PREFIX}/trainer:{version_of(NEWEST)}"
     helm("upgrade", "paceline", str(CHART), "--reset-then-reuse-values")

@@ -113,7 +113,6 @@ def test_files_survive_a_lost_pod_a_dead_gpu_and_a_typo(trainings, user):
     assert log.splitlines() == [f"[{epoch}, {epoch}] {run_id}" for epoch in (0, 8, 16)]
 
 
-@pytest.mark.sweep  # test_submit.py downloads the files of a training without storage.
 def test_without_storage_ranks_restart_alike_and_a_sleeping_laptop_learns_of_its_loss(trainings, user):
     (user.folder / "train.py").write_text(SCRIPT + AWAITS_THE_END)
     words = [sys.executable, "-P", "-m", "paceline.cli", "submit", "train.py", "--workers", "2", "--follow"]

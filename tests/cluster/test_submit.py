@@ -196,7 +196,6 @@ def with_volume(manifest: dict[str, Any]) -> dict[str, Any]:
     return manifest
 
 
-@pytest.mark.sweep
 def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, user: User) -> None:
     (user.folder / "helper.py").write_text(HELPER + "class Mine(Optimizer): pass\nOptimizer = Mine\n")
     (user.folder / "table.bin").write_bytes(os.urandom(13_000_000))
@@ -220,7 +219,6 @@ def test_submit_with_large_code_and_report_on_a_volume(trainings: Trainings, use
         assert "pvc://checkpoints/other: has no saved report" in error
 
 
-@pytest.mark.sweep
 def test_follow_reports_a_failed_requirement(user: User) -> None:
     write_requirements(user.folder, "no-such-package")
     manifest = training("train", ["python", "train.py"], strategy="AllReduce", backoffLimit=0)

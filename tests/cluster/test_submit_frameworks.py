@@ -66,7 +66,6 @@ def user(trainings, tmp_path):
     return a_user(trainings, tmp_path, "alice", "--clusterrole=edit")
 
 
-@pytest.mark.sweep
 def test_readme_commands_work_in_the_clone(user):
     """The clone is a copy of the committed files, with the user's train.py."""
     readme = (ROOT / "README.md").read_text()
@@ -78,7 +77,6 @@ def test_readme_commands_work_in_the_clone(user):
     assert (results / "weights.safetensors").exists()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("in_s3", [True, False], ids=["s3", "volume"])
 def test_trainer_loses_worker_0_and_its_best_model_is_downloaded(trainings, user, tmp_path, store, in_s3):
     user.variables |= store
@@ -111,7 +109,6 @@ def test_trainer_loses_worker_0_and_its_best_model_is_downloaded(trainings, user
     assert kept == {"checkpoint-8", "checkpoint-40"}
 
 
-@pytest.mark.sweep  # test_stalls.py names a hanging worker, and the operator's tests show it.
 def test_unmodified_script_under_torchrun_hangs_and_is_named(trainings, user):
     (user.folder / "train.py").write_text(HANGS)
     manifest = training("train", ["torchrun", "train.py"], workers=2, strategy="AllReduce", backoffLimit=0)

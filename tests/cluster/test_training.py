@@ -47,7 +47,6 @@ def nothing_left(trainings: Trainings) -> bool:
     return "No resources found" in trainings.kubectl("get", kinds, "-l", "paceline.dev/training")
 
 
-@pytest.mark.sweep
 def test_clean_pod_policy_decides_which_pods_remain(trainings: Trainings) -> None:
     left = {"All": set(), "None": {"ps", "worker"}}  # what does not happen is looked for last
     for policy in left:
@@ -62,7 +61,6 @@ def has(trainings: Trainings, name: str, roles: set[str]) -> bool:
     return {p["metadata"]["labels"]["paceline.dev/role"] for p in trainings.pods(name)} == roles
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(("name", "least"), [("digits-async", 0.9), ("digits-allreduce", 0.97)])
 def test_asynchronous_and_all_reduce_learn_digits(trainings: Trainings, name: str, least: float) -> None:
     trainings.apply(example(name))
@@ -72,7 +70,6 @@ def test_asynchronous_and_all_reduce_learn_digits(trainings: Trainings, name: st
     assert status["restarts"] == 0
 
 
-@pytest.mark.sweep
 def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
     manifest = example("language")
     container_of(manifest)["command"] += ["--steps", "10", "--save", "weights.safetensors"]
@@ -84,7 +81,6 @@ def test_language_model_matches_the_local_runner(trainings: Trainings) -> None:
     assert match[1] in run_in_a_pod(trainings, manifest), "its text is the standard library of the image's Python"
 
 
-@pytest.mark.sweep  # Local tests train the tables, and test_restart_in_place.py has two servers in pods.
 def test_word_vectors_train_with_tables_on_two_servers(trainings: Trainings) -> None:
     manifest = example("word-vectors")
     del manifest["spec"]["checkpoint"], manifest["spec"]["parameterServer"]["template"]  # They need a volume.
@@ -126,7 +122,6 @@ def delete(trainings: Trainings, pod: str) -> None:
 
 
 @pytest.mark.parametrize(("take", "reason"), [(delete, "PodDeleted"), (evict, "Evicted")])
-@pytest.mark.sweep
 def test_removed_asynchronous_worker_is_replaced_alone(
     trainings: Trainings, take: Callable[[Trainings, str], None], reason: str
 ) -> None:
@@ -144,7 +139,6 @@ def test_removed_asynchronous_worker_is_replaced_alone(
     assert {n for n, uid in after.items() if before[n] != uid} == {"replace-worker-1"}
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(900 + 3 * STORM_SECONDS)
 def test_local_steps_survive_random_pod_deletions(trainings: Trainings) -> None:
     """At most two of the four workers are away at a time, so updates never stop."""
@@ -174,7 +168,6 @@ def test_local_steps_survive_random_pod_deletions(trainings: Trainings) -> None:
     assert deleted >= 2
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 def test_deleted_synchronous_worker_restarts_the_training(trainings: Trainings, strategy: str) -> None:
     trainings.apply(training("restart", ["python", "-c", paced(0.1), "--epochs", "3"], workers=2, strategy=strategy))
@@ -187,7 +180,6 @@ def test_deleted_synchronous_worker_restarts_the_training(trainings: Trainings, 
 
 
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_operator_restart_does_not_disturb_a_training(trainings: Trainings) -> None:
     trainings.apply(training("steady", [*DIGITS, "--epochs", "6"], workers=2))
     wait_for(lambda: len(trainings.pods("steady")) == 3, "the pods")

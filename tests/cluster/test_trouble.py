@@ -47,7 +47,6 @@ def test_script_exception_appears_in_the_status(trainings: Trainings) -> None:
     documented(trainings, "nan")
 
 
-@pytest.mark.sweep
 def test_script_succeeds_on_the_third_attempt(trainings: Trainings) -> None:
     manifest = training("third", ["sh", "-c", f'test "$ATTEMPT" = 2 && exec {" ".join(DIGITS)} --epochs 1; exit 7'])
     label = {"fieldRef": {"fieldPath": "metadata.labels['paceline.dev/attempt']"}}
@@ -103,7 +102,6 @@ def test_failing_init_container_fails_the_training(trainings: Trainings) -> None
     documented(trainings, "fetch")
 
 
-@pytest.mark.sweep
 def test_running_sidecar_does_not_block_success(trainings: Trainings) -> None:
     manifest = training("sidecar", [*DIGITS, "--epochs", "1"], workers=2)
     pod = manifest["spec"]["workers"]["template"]["spec"]
@@ -149,7 +147,6 @@ def test_missing_program_is_reported(trainings: Trainings) -> None:
     documented(trainings, "typo")
 
 
-@pytest.mark.sweep
 def test_script_that_never_joins_fails_the_training(trainings: Trainings) -> None:
     trainings.apply(training("alone", ["true"]))
     status = trainings.wait("alone")
@@ -166,7 +163,6 @@ def test_exceeded_deadline_fails_the_training(trainings: Trainings) -> None:
     documented(trainings, "late")
 
 
-@pytest.mark.sweep
 def test_suspend_deletes_pods_and_resume_recreates_them(trainings: Trainings) -> None:
     trainings.apply(training("pause", [*DIGITS, "--epochs", "2"], suspend=True))
     trainings.until("pause", phase="Suspended")
@@ -227,7 +223,6 @@ def test_errors_found_after_admission_appear_in_the_status(trainings: Trainings)
     wait_for(lambda: not trainings.pods("newer"), "the pods that could be made to be removed")
 
 
-@pytest.mark.sweep
 def test_gpu_pods_are_scheduled_and_get_one_rank_per_gpu(trainings: Trainings) -> None:
     with advertised_gpus(8):
         manifest = training("gpus", SLEEP, workers=9)

@@ -89,7 +89,6 @@ def test_killed_script_that_copies_no_table_on_meta_equals_one_process(tmp_path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "kind"), REFUSED)
-@pytest.mark.sweep_except("loop-meta")
 def test_unsupported_model_is_refused_before_the_first_step(tmp_path, script, kind):
     done = train(tmp_path, source(script, kind), kind)
     result = json.loads((tmp_path / "run/result.json").read_text())

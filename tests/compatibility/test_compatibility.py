@@ -81,7 +81,6 @@ def test_script_matches_single_process_on_a_device(device_hosts: Hosts, row: Row
 
 @pytest.mark.parametrize("mode", SERVERS)
 @pytest.mark.parametrize("row", TABLES, ids=[row.name for row in TABLES])
-@pytest.mark.sweep_except("an embedding with sparse gradients-Synchronous", "weighted bags with Adagrad-Synchronous")
 def test_tables_on_a_device_match_a_single_process_on_the_cpu(device_hosts, hosts, row, mode, tmp_path):
     """Tables on servers need no sparse tensors on the device, but one process does."""
     check_row(device_hosts, row, mode, tmp_path, reference=hosts)
@@ -94,7 +93,6 @@ def device_server_hosts() -> Iterator[Hosts]:
     hosts.close()
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(("row", "mode"), device_cells(SERVERS))
 def test_script_matches_single_process_with_server_on_a_device(
     device_server_hosts: Hosts, row: Row, mode: str, tmp_path: Path

@@ -105,7 +105,6 @@ def test_run_with_a_killed_worker_matches_one_process(tmp_path, integration, mod
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.sweep
 def test_killed_worker_gives_bit_identical_weights(tmp_path, integration, mode, undisturbed):
     trained = train(tmp_path, integration, mode, KILL="1")
     assert (tmp_path / "killed").exists()
@@ -115,7 +114,6 @@ def test_killed_worker_gives_bit_identical_weights(tmp_path, integration, mode, 
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.sweep
 def test_full_restart_gives_bit_identical_weights(tmp_path, integration, mode, undisturbed):
     expected = undisturbed(mode)
     trained = train(tmp_path, integration, mode, "--resume", str(middle_checkpoint(expected)))
@@ -124,7 +122,6 @@ def test_full_restart_gives_bit_identical_weights(tmp_path, integration, mode, u
 
 
 @pytest.mark.parametrize("mode", AVERAGES_EACH_STEP)
-@pytest.mark.sweep
 def test_framework_checkpoint_resumes_and_survives_a_kill(tmp_path, integration, mode, undisturbed):
     expected = undisturbed(mode)
     own = str(expected.folder / integration.own_checkpoint)
@@ -136,14 +133,12 @@ def test_framework_checkpoint_resumes_and_survives_a_kill(tmp_path, integration,
         check_same(train(tmp_path / "killed", integration, mode, OWN_CHECKPOINT=own, KILL="1"), trained)
 
 
-@pytest.mark.sweep
 def test_local_steps_with_one_worker_equal_one_process(tmp_path, integration, undisturbed):
     trained = train(tmp_path, integration, "LocalSteps", workers=1)
     torch.testing.assert_close(trained.weights(), undisturbed(None).weights(), rtol=0, atol=1e-7)
 
 
 @pytest.mark.parametrize("mode", sorted({*STRATEGIES} - {*MODES}))
-@pytest.mark.sweep
 def test_other_strategies_train_replace_and_resume(tmp_path, integration, mode):
     trained = train(tmp_path / "first", integration, mode, "--slow", "worker-0=20ms", KILL="1")
     check_complete(trained, integration)

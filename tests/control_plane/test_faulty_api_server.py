@@ -86,7 +86,6 @@ def test_api_server_faults_do_not_change_the_outcome(
     assert differing_outcomes(plane, tmp_path, disturbed)[0] == []
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("fault", [faults.drop_events, partial(faults.delay_events, seconds=2.0)], ids=["lost", "late"])
 def test_any_lost_or_late_event_gives_the_same_outcome(

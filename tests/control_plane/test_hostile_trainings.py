@@ -39,7 +39,6 @@ def deep_recursion() -> Iterator[None]:
     sys.setrecursionlimit(before)
 
 
-@pytest.mark.sweep
 def test_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_path: Path) -> None:
     """benchmarks/operator_recovery.py measures how much they slow it down."""
 
@@ -55,7 +54,6 @@ def test_honest_training_is_served_among_hostile_ones(plane: ControlPlane, tmp_p
     asyncio.run(main())
 
 
-@pytest.mark.sweep
 def test_endless_status_edits_recreate_few_pods(plane: ControlPlane, tmp_path: Path) -> None:
     """Without the backoff, each edit would recreate all pods."""
 
@@ -75,7 +73,6 @@ def test_endless_status_edits_recreate_few_pods(plane: ControlPlane, tmp_path: P
     asyncio.run(main())
 
 
-@pytest.mark.sweep  # it takes the API server a minute
 def test_huge_pods_do_not_bloat_operator_memory(plane: ControlPlane, tmp_path: Path) -> None:
     """The pods total 120 MB, and a restarted operator lists them."""
 

@@ -71,7 +71,6 @@ def test_training_survives_operator_kill_every_third_write(
     assert differing_outcomes(plane, tmp_path, mode, killed)[0] == []
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("mode", [*SAVES, IN_PLACE])
 def test_training_survives_operator_kill_at_any_write(plane: ControlPlane, tmp_path: Path, mode: str) -> None:

@@ -13,7 +13,6 @@ from tests.support.control_plane_silent_watch import Silence
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-@pytest.mark.sweep
 def test_silent_watch_is_detected_and_restarted(plane: ControlPlane, tmp_path: Path) -> None:
     async def main() -> None:
         async with nodes(plane, tmp_path) as cluster, cluster.operated("silent", RESYNC_SECONDS="600") as operated:

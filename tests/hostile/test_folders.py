@@ -79,7 +79,6 @@ def check_written(run: Path) -> None:
 @pytest.mark.parametrize(("name", "command"), REAL)
 @pytest.mark.real_start
 @pytest.mark.slow
-@pytest.mark.sweep_except("JSON of 10 million lists-report", "a trace of 10 million lists-trace")
 def test_hostile_run_folder_uses_little_memory(name: str, command: str, tmp_path: Path) -> None:
     limited(*arguments(command, folders.make(tmp_path, name)), cwd=tmp_path, codes=(0, 2))
 

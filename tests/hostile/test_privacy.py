@@ -226,7 +226,6 @@ for _ in range(3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous")
 def test_run_folder_is_private_but_script_files_are_not(strategy: str, tmp_path: Path) -> None:
     data = a_training(["python", "train.py"], strategy)
     data["spec"]["workers"]["template"]["spec"]["containers"][0]["env"] = [

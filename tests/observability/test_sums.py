@@ -57,7 +57,6 @@ def exported(page: str, name: str) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.sweep_except("Synchronous", "LocalSteps", "AllReduce")
 def test_phases_and_goodput_add_up_to_wall_time(run: Run, tmp_path: Path, mode: str) -> None:
     outcome = run(SCRIPT, "--slow", "worker-1=send:20ms", strategy=mode, workers=WORKERS)
     assert outcome.code == 0, outcome.output

@@ -24,7 +24,6 @@ def test_released_results_download(tmp_path: Path, release: str, name: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_released_script_with_two_models_writes_the_same_files(tmp_path: Path) -> None:
     stored = copy_run("2fecea2f", "TwoModels", tmp_path)
     written = weights_of_all_models(run_again(stored, tmp_path / "again").folder)

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous", "Asynchronous", "LocalSteps"])
 @pytest.mark.parametrize("name", LIBRARIES)
-@pytest.mark.sweep_except("accelerate_loop-Asynchronous")
 def test_framework_trains_without_its_own_launcher(run: Run, tmp_path: Path, name: str, strategy: str) -> None:
     shutil.copy(HERE / "data.py", tmp_path)
     file = HERE / (f"{name}.py" if strategy == "AllReduce" else f"{name}_servers.py")
@@ -32,7 +31,6 @@ def test_framework_trains_without_its_own_launcher(run: Run, tmp_path: Path, nam
     assert "worker-1" in outcome.output
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "old", "new", "advice"),
     [
@@ -52,7 +50,6 @@ def test_resume_error_names_the_integration_to_use(run, tmp_path, name, old, new
     assert re.search(f"UsageError: .*{advice}", resumed.output), resumed.output
 
 
-@pytest.mark.sweep
 def test_trainer_recipe_is_rejected_with_all_reduce(run, tmp_path):
     shutil.copy(HERE / "data.py", tmp_path)
     outcome = run((HERE / "trainer_servers.py").read_text(), strategy="AllReduce")

@@ -26,7 +26,6 @@ LEARNT = {  # what the script prints at its end, alone and with two workers
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous", "AllReduce"])
 @pytest.mark.parametrize("name", LEARNT)
-@pytest.mark.sweep_except("adversarial-AllReduce")
 def test_script_learns_in_every_mode(run: Run, name: str, strategy: str) -> None:
     outcome = run((HERE / f"{name}.py").read_text(), strategy=strategy, servers=2)
     assert outcome.code == 0, outcome.output
@@ -39,7 +38,6 @@ def test_script_learns_in_every_mode(run: Run, name: str, strategy: str) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LEARNT)
-@pytest.mark.sweep_except("autoencoder")
 def test_script_still_runs_standalone(tmp_path: Path, name: str) -> None:
     shutil.copy(HERE / f"{name}.py", tmp_path / "train.py")
     done = subprocess.run(

@@ -41,14 +41,12 @@ def test_every_strategy_has_an_example() -> None:
         "digits-local-steps",
     ],
 )
-@pytest.mark.sweep
 def test_digits_examples_reach_97_percent_accuracy(tmp_path: Path, name: str) -> None:
     subprocess.run(command(EXAMPLES / f"{name}.yaml", tmp_path / "run"), env=environment(), check=True, timeout=280)
     assert json.loads((tmp_path / "run/result.json").read_text())["reported"]["accuracy"] >= 0.97
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_language_model_learns_and_resumes_exactly(tmp_path: Path) -> None:
     text = edited((EXAMPLES / "language.yaml").read_text(), {"language]": "language, --steps, '12']"})
     (tmp_path / "short.yaml").write_text(text + "  checkpoint: {everySteps: 8}\n")
@@ -63,7 +61,6 @@ def test_language_model_learns_and_resumes_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.timeout(600)
 def test_word_vectors_example_finds_related_words(tmp_path: Path) -> None:
     file = tmp_path / "word-vectors.yaml"
@@ -95,7 +92,6 @@ def pretrained() -> str:
     "strategy", ["Synchronous", *(pytest.param(name, marks=pytest.mark.sweep) for name in ("AllReduce", "LocalSteps"))]
 )
 @pytest.mark.cluster
-@pytest.mark.sweep
 def test_fine_tuning_lowers_a_pretrained_models_loss(tmp_path: Path, pretrained: str, strategy: str) -> None:
     example = yaml.safe_load((EXAMPLES / "fine-tuning.yaml").read_text())
     [trainer] = example["spec"]["workers"]["template"]["spec"]["containers"]
@@ -111,7 +107,6 @@ def test_fine_tuning_lowers_a_pretrained_models_loss(tmp_path: Path, pretrained:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.cluster
 @pytest.mark.timeout(900)
 def test_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None:
@@ -127,7 +122,6 @@ def test_lora_example_survives_a_kill_and_its_loss_falls(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.cluster
 @pytest.mark.timeout(1500)
 def test_sharded_gpt2_survives_a_kill_and_its_result_loads(tmp_path: Path) -> None:
@@ -164,7 +158,6 @@ def test_example_names_its_missing_dependency(example: str, module: str, needs: 
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_digits_example_runs_standalone() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "paceline.examples.digits", "--epochs", "3"], capture_output=True, text=True, timeout=60
@@ -173,7 +166,6 @@ def test_digits_example_runs_standalone() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize("example", ["digits --epochs 1", "language --steps 1 --batch-size 1"])
 def test_example_uses_the_simulated_device(example: str, tmp_path: Path) -> None:
     name, *arguments = example.split()

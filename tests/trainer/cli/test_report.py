@@ -221,7 +221,6 @@ def test_report_is_written_to_the_output_path(tmp_path: Path, capsys: pytest.Cap
 @pytest.mark.cluster
 @browser.NEEDED
 @pytest.mark.parametrize("make", RUNS, ids=lambda f: f.__name__)
-@pytest.mark.sweep_except("a_synchronous_run", "a_failed_run")
 def test_report_renders_in_a_browser_without_errors(make: Any, tmp_path: Path) -> None:
     """No host name resolves, and the rendered page matches the written one."""
     run = make(tmp_path / "run")

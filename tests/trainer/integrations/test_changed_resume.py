@@ -108,7 +108,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.sweep_except("trainer-workers")
 @pytest.mark.parametrize("name", CHANGES)
 def test_resized_run_completes_its_budget(train, tmp_path, name):
     script, options, change, expected = CHANGES[name]
@@ -129,7 +128,6 @@ LONGER = {
 }
 
 
-@pytest.mark.sweep_except("lightning-within-epoch")
 @pytest.mark.parametrize("name", LONGER)
 def test_longer_run_continues_from_the_last_step(train, name):
     script, steps, short, longer = LONGER[name]
@@ -137,14 +135,12 @@ def test_longer_run_continues_from_the_last_step(train, name):
     assert train(script, longer, resumes=True) == train(script, longer)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("step", [3, 6], ids=["within-epoch", "after-epoch"])
 def test_accelerate_resumes_on_more_workers(train, step):
     whole = train(ACCELERATE, workers=2, saves=step)["seen"]
     assert train(ACCELERATE, workers=3, resumes=True)["seen"] == whole[8 * step :]
 
 
-@pytest.mark.sweep
 def test_documented_recipe_changes_trainers_learning_rate_on_resume(train):
     recipe = re.search(r"class NewRate[^`]+", MANUAL.read_text())[0]
     script = edited(TRAINER, {"trainer.train()": f"{recipe}trainer.add_callback(NewRate())\ntrainer.train()"})

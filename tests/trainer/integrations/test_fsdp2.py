@@ -69,7 +69,6 @@ def test_killed_framework_resumes_its_sharded_model_exactly(run, reference, name
     assert outcome.result["weights_sha256"] == undisturbed.result["weights_sha256"]
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("strategy", "old", "new", "advice"),
     [

@@ -131,7 +131,6 @@ def results(outcome):
     return json.loads((outcome.folder.parent / "results.json").read_text())
 
 
-@pytest.mark.sweep_except("finetuning-and-pruning")
 @pytest.mark.parametrize("name", RESUMES)
 def test_resumed_run_has_the_same_results(run, name):
     script, strategy, step = RESUMES[name]
@@ -143,7 +142,6 @@ def test_resumed_run_has_the_same_results(run, name):
     assert results(run(START + script, "--resume", str(checkpoint), **spec)) == expected
 
 
-@pytest.mark.sweep
 def test_replaced_worker_0_keeps_the_best_model(run, monkeypatch, tmp_path):
     spec = {"strategy": "AllReduce", "checkpoint": {"everySteps": 9}}
     expected = results(run(START + lightning(), **spec))
@@ -154,7 +152,6 @@ def test_replaced_worker_0_keeps_the_best_model(run, monkeypatch, tmp_path):
     assert [path.name for path in tmp_path.glob("lightning_logs/*/checkpoints/*")] == ["epoch=0-step=6.ckpt"]
 
 
-@pytest.mark.sweep
 def test_unsavable_callback_state_warns(run):
     callback = "type('Odd', (pl.Callback,), {'state_dict': lambda self: {'value': range(3)}})()"
     outcome = run(START + lightning(callback), workers=1, checkpoint={"everySteps": 9})
@@ -163,7 +160,6 @@ def test_unsavable_callback_state_warns(run):
     assert list(outcome.folder.glob("checkpoints/step-*"))
 
 
-@pytest.mark.sweep
 def test_epoch_loss_survives_a_lost_worker(run, monkeypatch):
     script = START + edited(lightning(), {'"inputs", x.mean()': '"inputs", loss'})
     spec = {"strategy": "AllReduce", "checkpoint": {"everySteps": 9}}

@@ -32,7 +32,6 @@ def test_stop_of_one_pod_loses_no_step(tmp_path, name):
         assert (job.folder / "exported").read_text() == "0\n0\n"
 
 
-@pytest.mark.sweep_except("plain_loop")
 @pytest.mark.parametrize("script", ["with_trainer", "plain_loop"])
 def test_interrupted_run_under_the_default_launcher_resumes_without_a_lost_step(tmp_path, script):
     job = Job(tmp_path, f"{script} stop=3", launcher=None).run(code=INTERRUPTED)
@@ -48,7 +47,6 @@ def test_script_that_cannot_save_is_warned_of_and_stopped_at_once(tmp_path):
     assert job.output.index("has no SIGTERM handler") < job.output.index("stopping without a save")
 
 
-@pytest.mark.sweep
 def test_folder_that_is_not_shared_is_reported_at_the_start_and_nothing_is_kept(tmp_path):
     own_folder = ["sh", "-c", f'mkdir $PET_NODE_RANK && cd $PET_NODE_RANK && {shlex.join(TORCHRUN)} "$@"', "sh"]
     job = Job(tmp_path, "with_trainer", own_folder).run()
@@ -58,7 +56,6 @@ def test_folder_that_is_not_shared_is_reported_at_the_start_and_nothing_is_kept(
     assert not list(tmp_path.rglob("_paceline"))
 
 
-@pytest.mark.sweep
 def test_ranks_that_miss_their_step_are_stopped_with_the_reason(tmp_path):
     job = Job(tmp_path, "with_trainer stop=3 pause=60", launcher=None, grace=8).run(code=INTERRUPTED)
     assert "stopping without a save, because not all ranks have finished their step within 4 s" in job.output

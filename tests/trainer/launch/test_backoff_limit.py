@@ -50,7 +50,6 @@ def history(tmp_path: Path) -> RunHistory:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("no progress")
 @pytest.mark.parametrize(
     ("last_line", "restarts", "why"),
     [
@@ -95,7 +94,6 @@ if time.time() < first.stat().st_mtime + 30:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # tests/operator/test_repeated_failures.py has both as decisions.
 @pytest.mark.parametrize(
     ("script", "seconds"),
     [(CRASHES_BUT_PROGRESSES, 1), (DATA_IS_AWAY, 60)],

@@ -67,7 +67,6 @@ assert not errors, errors
 
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.real_start
-@pytest.mark.sweep_except("a step")
 def test_deferred_compiler_import_is_transparent(use: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", BEGINS + USES[use] + "\nstep()"],
@@ -80,7 +79,6 @@ def test_deferred_compiler_import_is_transparent(use: str) -> None:
 
 
 @pytest.mark.real_start
-@pytest.mark.sweep
 def test_torch_functions_are_marked_after_deferred_import() -> None:
     """Otherwise a compiled script would trace into functions that torch excludes."""
     shows = "\ntorch._dynamo.config\nprint(type(torch._dynamo), optimizer.add_param_group.__wrapped__.__dict__.keys())"

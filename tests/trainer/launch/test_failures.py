@@ -57,12 +57,6 @@ from tests.support.trainer.failures import SCRIPT, with_line
         ),
     ],
 )
-@pytest.mark.sweep_except(
-    "raise RuntimeError('broken at import')-RuntimeError: broken at import",
-    "script3-worker-1: was killed by signal SIGKILL",
-    "script6-message6",
-    "script9-differentiable=True cannot run on a parameter server",
-)
 def test_failing_script_is_reported_with_its_error(run: Run, script: str, message: str) -> None:
     outcome = run(script)
     assert outcome.code == 1, outcome.output
@@ -100,7 +94,6 @@ def take_turns():
 @pytest.mark.parametrize(
     ("strategy", "what"), [("Synchronous", "which sent nothing"), ("AllReduce", "which did not finish step 4")]
 )
-@pytest.mark.sweep_except("AllReduce-which did not finish step 4")
 def test_timeout_names_the_silent_worker(run: Run, strategy: str, what: str) -> None:
     script = SILENT_AND_LATE + with_line("STEP", "if step == 3: take_turns()")
     outcome = run(script, strategy=strategy, workers=3, gradients={"timeoutSeconds": 4})
@@ -122,7 +115,6 @@ paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous")
 def test_start_timeout_names_the_missing_worker(run: Run, strategy: str) -> None:
     outcome = run(LATE, strategy=strategy, runPolicy={"startTimeoutSeconds": 6})
     assert outcome.code == 1

@@ -110,7 +110,6 @@ def run_command(tmp_path: Path, words: list[str]) -> "subprocess.CompletedProces
 
 @pytest.mark.slow
 @pytest.mark.real_start
-@pytest.mark.sweep_except("pytorchjob-in-a-shell")
 @pytest.mark.parametrize("name", COMMANDS)
 def test_pasted_launcher_trains_as_one_job(tmp_path: Path, name: str) -> None:
     done = run_command(tmp_path, COMMANDS[name])
@@ -120,7 +119,6 @@ def test_pasted_launcher_trains_as_one_job(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_rejected_launcher_fails_the_run(tmp_path: Path) -> None:
     assert run_command(tmp_path, ["torchrun", "--nproc_per_node=8", "train.py"]).returncode == 1
     error = json.loads((tmp_path / "run/result.json").read_text())["error"]

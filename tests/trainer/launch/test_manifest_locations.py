@@ -101,7 +101,6 @@ def test_manifest_can_come_from_stdin(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_large_pod_template_runs(tmp_path: Path) -> None:
     document = manifest(["python", "train.py", "x" * 100_000], workers=1)
     template = document["spec"]["workers"]["template"]

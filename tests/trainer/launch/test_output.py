@@ -30,7 +30,6 @@ FULL, CLOSED = "No space left on device", "Broken pipe"
         ("{} <&- >&- 2>&-", None),
     ],
 )
-@pytest.mark.sweep
 def test_run_survives_a_broken_stdout(tmp_path: Path, around: str, message: str | None) -> None:
     shown = script(8, 0) + "    print('\\u2192 step', step)\n"
     file = write(tmp_path, shown, manifest(["python", "train.py"], workers=1))
@@ -135,7 +134,6 @@ def test_broken_output_is_reported_once(notices: list[str]) -> None:
     ],
     ids=["full", "pipe", "closed"],
 )
-@pytest.mark.sweep_except("full-top", "pipe-report", "closed-validate manifest.yaml", "full-trace", "pipe---help")
 def test_commands_handle_broken_stdout_without_a_traceback(
     words: str, around: str, code: int, error: str, tmp_path: Path
 ) -> None:

@@ -74,7 +74,6 @@ def dies():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_run_restarts_from_checkpoint_up_to_backoff_limit(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,7 +114,6 @@ def test_script_error_is_not_retried(tmp_path: Path, run: Run, monkeypatch: pyte
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1])
-@pytest.mark.sweep
 def test_replaced_asynchronous_worker_resumes_at_its_step(tmp_path: Path, victim: int) -> None:
     """The replacement takes each step once and repeats no finished epoch."""
     document = manifest(["python", "train.py"], strategy="Asynchronous", workers=2, checkpoint={"everySteps": 1000})
@@ -212,7 +210,6 @@ NEEDS_A_BATCH = edited(
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce", "Asynchronous"])
 @pytest.mark.parametrize("victim", ["worker-1", "all"])
-@pytest.mark.sweep
 def test_script_using_the_last_loss_after_its_loop_resumes(tmp_path: Path, strategy: str, victim: str) -> None:
     """The script fails in a skipped epoch, and is restarted with one batch for each such epoch."""
     expected = ended(started(tmp_path, saving(strategy), NEEDS_A_BATCH), tmp_path)

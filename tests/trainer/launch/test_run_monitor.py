@@ -129,7 +129,6 @@ def test_process_killed_at_any_moment_is_replaced_alone(mode: str, victim: str, 
 
 @pytest.mark.usefixtures("at_once")
 @pytest.mark.parametrize("mode", ["AllReduce", "Synchronous", "Asynchronous"])
-@pytest.mark.sweep_except("Synchronous")
 def test_run_fails_if_all_processes_are_killed_at_once(mode: str, tmp_path: Path) -> None:
     for moment in range(MOMENTS):
         processes: Any = SomeProcesses(names(mode), set(names(mode)), moment)
@@ -188,7 +187,6 @@ if __name__ == "__main__": list(torch.utils.data.DataLoader(Items(), num_workers
 @pytest.mark.parametrize(
     ("ends", "is_killed"), [("os.kill(os.getpid(), 9)", True), ("raise ValueError('mine')", False)]
 )
-@pytest.mark.sweep
 def test_killed_data_loader_counts_as_a_killed_worker(ends: str, is_killed: bool, tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOADS.format(ends)]
     replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)

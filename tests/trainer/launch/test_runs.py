@@ -21,7 +21,6 @@ from tests.support.trainer.runs import Running, gone, script
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:
     server = {"strategy": "Asynchronous", "asynchronous": {"maxStaleness": 100}}
     outcome = run(script(120, 0.01), "--slow", "worker-2=30ms", workers=4, parameterServer=server)
@@ -32,7 +31,6 @@ def test_asynchronous_slow_worker_is_slow_and_stale(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous")
 @pytest.mark.exclusive
 @pytest.mark.scalable
 def test_healthy_training_has_no_straggler(run: Run, strategy: str) -> None:
@@ -45,7 +43,6 @@ def test_healthy_training_has_no_straggler(run: Run, strategy: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_stale_rejections_hit_mostly_the_slow_worker(run: Run) -> None:
     server = {"replicas": 2, "strategy": "Asynchronous", "asynchronous": {"maxStaleness": 9, "onStale": "NextBatch"}}
     outcome = run(script(150, 0.02), "--slow", "worker-3=10x", workers=4, parameterServer=server)
@@ -58,7 +55,6 @@ def test_stale_rejections_hit_mostly_the_slow_worker(run: Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
-@pytest.mark.sweep
 def test_replay_of_a_changed_script_names_the_extra_step(run: Run, servers: int) -> None:
     spec = {"workers": 2, "servers": servers, "strategy": "Asynchronous", "gradients": {"timeoutSeconds": 3600}}
     first = run(script(20, 0), **spec)

@@ -13,7 +13,6 @@ COMMAND = ["python", "train.py"]
 
 @pytest.mark.slow
 @pytest.mark.real_start
-@pytest.mark.sweep
 def test_servers_do_not_import_from_the_script_folder(run: Run, tmp_path: Path) -> None:
     for name in ("statistics", "csv"):  # which the servers use
         (tmp_path / f"{name}.py").write_text("mine = 'the file beside the script'\n")
@@ -25,7 +24,6 @@ def test_servers_do_not_import_from_the_script_folder(run: Run, tmp_path: Path) 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["queue", "paceline"])
 @pytest.mark.real_start
-@pytest.mark.sweep
 def test_shadowing_file_is_named_in_the_error(name: str, run: Run, tmp_path: Path) -> None:
     (tmp_path / f"{name}.py").write_text("")
     outcome = run(script(3, 0), workers=1)

@@ -172,7 +172,6 @@ def test_run_recovers_from_a_stopped_process(tmp_path: Path, reference: Referenc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["worker-1", "ps-1"])
-@pytest.mark.sweep
 def test_asynchronous_run_recovers_from_a_stopped_process(tmp_path: Path, name: str) -> None:
     assert stopped(tmp_path, "Asynchronous", name).result["restarts"][0]["alone"] == name.startswith("worker-")
 

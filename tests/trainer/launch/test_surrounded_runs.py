@@ -73,7 +73,6 @@ def test_read_only_folder_error_suggests_run_dir(folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.sweep
 def test_read_only_folder_works_with_run_dir(folder: Path, tmp_path: Path) -> None:
     done = mounted(folder, *READ_ONLY, f"exec {PACELINE} run training.yaml --run-dir {tmp_path}/run")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -172,7 +171,6 @@ def test_weights_survive_a_briefly_full_disk_at_the_end(folder: Path, strategy: 
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_run_survives_sighup_under_nohup_without_home(folder: Path) -> None:
     write(folder, script(20, 0.05), manifest(["python", "train.py"], workers=1))
     bare = {k: v for k, v in environment().items() if k not in ("HOME", "USER", "LOGNAME")}

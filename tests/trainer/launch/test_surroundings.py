@@ -100,7 +100,6 @@ def test_http_proxy_is_bypassed_for_local_requests(run: Run, monkeypatch: pytest
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_run_works_with_an_empty_environment(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(script(5, 0)))
     (tmp_path / "training.yaml").write_text(yaml.safe_dump(manifest([sys.executable, "train.py"])))

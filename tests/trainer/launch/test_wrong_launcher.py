@@ -45,7 +45,6 @@ def output_until(folder, words, expected, **policy):
     ],
     ids=["rendezvous", "second launcher", "unset", "empty", "pythonpath"],
 )
-@pytest.mark.sweep_except("rendezvous", "second launcher", "unset")
 def test_command_gets_the_cause_and_the_cure(tmp_path, words, expected):
     output = output_until(tmp_path, words, expected)
     assert expected in output, output

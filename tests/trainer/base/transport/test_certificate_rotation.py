@@ -349,7 +349,6 @@ for step in range(1, 31):
 
 
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_run_outlives_its_certificates_with_same_weights(run: Run, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each worker twice waits for new certificates and cuts its connections, by when the first have expired."""
     plain = run(SCRIPT, strategy=mode, servers=2)

@@ -126,7 +126,6 @@ def test_only_authorized_peers_open_connections(door: Any, credentials: Path) ->
     assert door.refused == expected
 
 
-@pytest.mark.sweep_except("plain")
 def test_first_frame_must_be_hello(door: Any, credentials: Path) -> None:
     expected = 0
     for stranger in strangers(door.tls):
@@ -139,7 +138,6 @@ def test_first_frame_must_be_hello(door: Any, credentials: Path) -> None:
     assert not door.taken
 
 
-@pytest.mark.sweep_except("plain")
 def test_connection_accepts_only_its_listed_frames(door: Any, credentials: Path) -> None:
     expected = 0
     taken: Counter[FrameKind] = Counter()
@@ -166,7 +164,6 @@ def test_connection_accepts_only_its_listed_frames(door: Any, credentials: Path)
 
 
 @pytest.mark.parametrize("tls", TRANSPORTS)
-@pytest.mark.sweep_except("plain")
 def test_refused_peers_do_not_disturb_training(tls: bool, credentials: Path) -> None:
     served = Served(workers=1, **({"tls": str(credentials / "ps-0")} if tls else {}))
     honest = Trainee(served.address, **({"tls": str(credentials / "worker-0")} if tls else {}))

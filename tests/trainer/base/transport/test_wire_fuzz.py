@@ -285,7 +285,6 @@ def quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 
 @pytest.mark.parametrize("name", ["lane", "report", "store"])
 @long_and_short
-@pytest.mark.sweep_except("sample-lane")
 def test_fuzzed_worker_frames_change_no_weights(
     attacked: Attacked, recorded: dict[str, list[Sequence_]], name: str, count: int
 ) -> None:

@@ -61,7 +61,6 @@ def test_doctor_passes_on_cpus(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_doctor_passes_when_run_as_a_training(tmp_path: Path) -> None:
     file = write(tmp_path, "", manifest(DOCTOR, "AllReduce", workers=3))
     done = subprocess.run(
@@ -74,7 +73,6 @@ def test_doctor_passes_when_run_as_a_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_bad_network_setting_fails_all_reduce_and_keeps_logs(tmp_path: Path) -> None:
     variables = environment() | {"GLOO_SOCKET_IFNAME": "missing0", "TMPDIR": str(tmp_path)}
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)
@@ -183,7 +181,6 @@ def test_table_names_differing_workers_and_escapes_cells() -> None:
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-@pytest.mark.sweep
 def test_doctor_passes_on_the_simulated_device() -> None:
     variables = environment() | simulated_device.variables()
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)

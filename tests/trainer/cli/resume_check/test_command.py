@@ -114,7 +114,6 @@ def test_unregistered_state_is_found_with_a_fix(tmp_path, forgotten, difference,
     ],
     ids=["cured", "file", "copy", "report"],
 )
-@pytest.mark.sweep
 def test_results_besides_the_weights_are_checked(tmp_path, right, wrong, expected):
     (tmp_path / "train.py").write_text(edited(SHORT_SCRIPT, {right: wrong}))
     done = check(tmp_path, "train.py")
@@ -145,7 +144,6 @@ def test_plain_ddp_script_is_rejected(tmp_path):
     assert "tests scripts that use paceline.distribute() or an integration" in done.stderr
 
 
-@pytest.mark.sweep
 def test_unsavable_state_is_named(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT + "    counter['model'] = model\n")
     done = check(tmp_path, "train.py", "--steps", 10, "--workers", 1)
@@ -153,7 +151,6 @@ def test_unsavable_state_is_named(tmp_path):
     assert "a Sequential cannot be saved" in done.stdout
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     "name", ["digits", "digits-allreduce", "digits-checkpoint", "language", "lora", "word-vectors"]
@@ -180,7 +177,6 @@ print("total", int(total))
 """
 
 
-@pytest.mark.sweep
 def test_state_that_only_a_save_hook_keeps_is_found(tmp_path):
     (tmp_path / "train.py").write_text(HOOKED)
     done = check(tmp_path, "train.py")

@@ -232,7 +232,6 @@ REAL_RUNS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", REAL_RUNS)
-@pytest.mark.sweep_except("DDP")
 def test_real_run_leads_with_its_slowdown(run, tmp_path, kind):
     scenario, expected = REAL_RUNS[kind]
     (tmp_path / "go").touch()
@@ -258,7 +257,6 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(3 * 60, 32))):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.exclusive
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 def test_delay_outside_the_model_names_its_worker_and_line(run, strategy):

@@ -119,7 +119,6 @@ MOUNTS = {"No space left on device": "size=4k", "Read-only file system": "ro"}
 
 @pytest.mark.cluster  # It needs root.
 @pytest.mark.parametrize("problem", MOUNTS)
-@pytest.mark.sweep_except("No space left on device")
 def test_training_is_unharmed_by_a_full_or_read_only_folder(tmp_path, weights, problem):
     mount = f'mkdir run && mount -t tmpfs -o {MOUNTS[problem]} none run && {{ echo >run/filler; exec "$@"; }}'
     command = [sys.executable, "-m", "paceline.cli", "observe", "--run-dir=run", *script(tmp_path, "train()")]

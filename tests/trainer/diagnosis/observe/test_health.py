@@ -177,7 +177,6 @@ def test_ruined_job_succeeds_with_its_warnings_beside_the_outcome(tmp_path) -> N
     assert "have drifted apart" in (tmp_path / "report.html").read_text()
 
 
-@pytest.mark.sweep_except("GAN")
 @pytest.mark.parametrize("name", HEALTHY)
 def test_healthy_job_gets_no_warning(tmp_path, name: str) -> None:
     errors = run(tmp_path, HEALTHY[name])

@@ -206,7 +206,6 @@ for _ in range(25):
 """
 
 
-@pytest.mark.sweep
 def test_parameter_servers_name_a_slow_device(run):
     outcome = run(SLOW_DEVICE)
     assert outcome.code == 0, outcome.output

@@ -158,7 +158,6 @@ for number in range(10):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "Asynchronous", "AllReduce")
 def test_training_continues_after_invalid_values(run: Run, strategy: str) -> None:
     outcome = run(SCRIPT, strategy=strategy)
     assert outcome.code == 0, outcome.output

@@ -229,7 +229,6 @@ def _wait_for_match(file: Path, pattern: str) -> str:
 @pytest.mark.cluster
 @browser.NEEDED
 @pytest.mark.parametrize("mode", ["Synchronous", "Asynchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_browser_shows_slow_and_lost_workers(tmp_path: Path, mode: str) -> None:
     from playwright.sync_api import expect, sync_playwright
 

@@ -180,7 +180,6 @@ WORK |= {
 UNMEASURED = ("killed coordinator", "failed measurements", "full folder")
 
 
-@pytest.mark.sweep_except("upload")
 @pytest.mark.parametrize("name", WORK)
 def test_stall_timeout_spares_a_job_that_works(tmp_path: Path, name: str) -> None:
     launcher, work = WORK[name]
@@ -208,7 +207,6 @@ ENDS = {
 }
 
 
-@pytest.mark.sweep_except("abort")
 @pytest.mark.parametrize("name", ENDS)
 def test_failure_names_the_ranks_own_end(tmp_path: Path, name: str) -> None:
     launcher, fault, words = ENDS[name]

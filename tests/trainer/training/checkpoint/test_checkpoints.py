@@ -41,7 +41,6 @@ def test_synchronous_resumes_exactly_after_any_kill(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous")
 def test_resume_from_final_checkpoint_reports_all_steps(run: Run, strategy: str, tmp_path: Path) -> None:
     script = """
 import torch, paceline
@@ -90,7 +89,6 @@ while schedule.last_epoch < 10:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("AllReduce")
 def test_script_without_shard_resumes_exactly(run: Run, strategy: str, tmp_path: Path) -> None:
     saves = {"everySteps": 7, "to": str(tmp_path / "saved")}
     whole = run(DRAWS_ITSELF, strategy=strategy, checkpoint=saves)

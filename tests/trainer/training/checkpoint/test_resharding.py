@@ -130,7 +130,6 @@ def test_resharding_uses_each_sample_once(tmp_path: Path, mode: str, before: int
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> None:
     """The workers are in different epochs at each checkpoint."""
     script = edited(
@@ -154,7 +153,6 @@ def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_repeated_resharding_uses_each_sample_once(tmp_path: Path) -> None:
     numbers = (2, 3, 1)
     resume, parts = None, []
@@ -181,7 +179,6 @@ paceline.state(steps=steps)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep  # test_resharding_uses_each_sample_once changes the size without kills.
 def test_resharding_with_kills_uses_each_sample_once(tmp_path: Path, mode: str) -> None:
     """One of two workers is killed; after a resume with three, a worker and then a server or another worker."""
     script = edited(

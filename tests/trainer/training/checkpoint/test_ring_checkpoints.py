@@ -111,7 +111,6 @@ CLIPS = edited(
 )
 
 
-@pytest.mark.sweep
 def test_weights_clipped_after_step_resume_exactly(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SEEN", str(tmp_path / "seen"))
     whole = run(CLIPS, **RING, checkpoint=CHECKPOINT)
@@ -151,7 +150,6 @@ for step, x in enumerate(paceline.shard(data), START):
     ("first", "second"),
     [("Synchronous", "Synchronous"), ("AllReduce", "AllReduce"), ("Synchronous", "AllReduce")],
 )
-@pytest.mark.sweep_except("Synchronous-AllReduce")
 def test_target_network_updated_after_step_is_restored(run: Run, first: str, second: str) -> None:
     whole = run(edited(FOLLOWS, {"START": "1"}), strategy=first, checkpoint=CHECKPOINT)
     assert whole.code == 0, whole.output
@@ -197,7 +195,6 @@ def test_checkpoint_waits_for_all_steps_of_batch(run: Run) -> None:
     assert again.result["weights_sha256"] == whole.result["weights_sha256"], again.output
 
 
-@pytest.mark.sweep
 def test_timed_two_model_checkpoint_resumes_in_both_topologies(run: Run) -> None:
     whole = run(TWO, **RING, checkpoint={"everySeconds": 0.05, "keep": 99})
     assert whole.code == 0, whole.output
@@ -235,7 +232,6 @@ for phase in range(2):
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_model_distributed_after_checkpoint_starts_fresh(run: Run, strategy: str) -> None:
     """Each model trains for 10 steps, and the run resumes from steps 5 and 10."""
     slow = edited(PHASES, {"optimizer.step()": "optimizer.step(); __import__('time').sleep(0.1)"})
@@ -256,7 +252,6 @@ OTHER_WAY = edited(TWO, {"for pair in pairs:": "for pair in reversed(pairs):"})
 
 
 @pytest.mark.parametrize("script", [TWO, OTHER_WAY])
-@pytest.mark.sweep_except("script1")
 def test_servers_resume_exactly_in_either_optimizer_order(run: Run, script: str) -> None:
     outcome = run(script, checkpoint={"everySteps": 7, "keep": 99})
     assert outcome.code == 0, outcome.output
@@ -264,7 +259,6 @@ def test_servers_resume_exactly_in_either_optimizer_order(run: Run, script: str)
     assert resumed.result["weights_sha256"] == outcome.result["weights_sha256"], resumed.output
 
 
-@pytest.mark.sweep
 def test_asynchronous_warns_about_optimizer_order(run: Run) -> None:
     for script, warns in ((TWO, True), (OTHER_WAY, False)):
         outcome = run(script, strategy="Asynchronous", checkpoint={"everySteps": 7, "keep": 99})
@@ -289,7 +283,6 @@ for step, x in enumerate(paceline.shard(torch.utils.data.DataLoader(torch.randn(
 
 
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous")
 def test_unsavable_state_warns_and_training_continues(run: Run, strategy: str) -> None:
     outcome = run(BEST, strategy=strategy, checkpoint={"everySteps": 5})
     assert outcome.code == 0, outcome.output
@@ -339,7 +332,6 @@ CHANGED = "optimizer.add_param_group({'params': [torch.nn.Parameter(torch.zeros(
         ),
     ],
 )
-@pytest.mark.sweep_except("script0-1-must save and resume by itself", "script2-1-['why']")
 def test_unsavable_setups_are_reported(run: Run, script: str, code: int, words: str) -> None:
     outcome = run(script, **RING, checkpoint={"everySteps": 3})
     assert outcome.code == code, outcome.output

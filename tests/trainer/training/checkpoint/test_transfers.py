@@ -322,7 +322,6 @@ model.base.data.add_(1)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ring", "fsdp2", "ring-sigterm", "fsdp2-sigterm"])
-@pytest.mark.sweep_except("ring")
 def test_streamed_checkpoint_has_the_teacher_of_its_step_and_the_base_before_a_merge(run, tmp_path, kind):
     policy = {"everySteps": 1000 if "sigterm" in kind else 3, "to": str(tmp_path / "saved")}
     outcome = run(edited(MERGED_ADAPTER, {"KIND": repr(kind)}), strategy="AllReduce", checkpoint=policy)

@@ -49,7 +49,6 @@ QUIETLY = "optimizer.zero_grad(); loss.backward(); model[1].bias.grad.fill_(floa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous")
 def test_nonfinite_loss_appears_in_log_and_result(run: Run, strategy: str) -> None:
     gradients = {"timeoutSeconds": 30, "onNonFinite": "Report"}
     outcome = run(edited(SCRIPT, {"LINE": DIVERGES}), strategy=strategy, servers=2, gradients=gradients)
@@ -67,7 +66,6 @@ def test_nonfinite_loss_appears_in_log_and_result(run: Run, strategy: str) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous")
 def test_fail_policy_names_the_worker_and_step(run: Run, strategy: str) -> None:
     gradients = {"timeoutSeconds": 30, "onNonFinite": "Fail"}
     outcome = run(edited(SCRIPT, {"LINE": LOSS}), strategy=strategy, gradients=gradients)
@@ -77,7 +75,6 @@ def test_fail_policy_names_the_worker_and_step(run: Run, strategy: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("AllReduce")
 def test_fail_policy_catches_a_nonfinite_gradient(run: Run, strategy: str) -> None:
     script = edited(SCRIPT, {"LINE": QUIETLY, "paceline.rank() == 1": "True", "paceline.report(loss=loss)": ""})
     script = edited(script, {"range(1, 31)": "range(1, 18)"})
@@ -112,7 +109,6 @@ def test_nonfinite_updates_are_skipped_by_default(run: Run, strategy: str, value
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Asynchronous", "AllReduce"])
-@pytest.mark.sweep  # CI has the harder case of a second optimizer, and test_faulty_replacement_fails_the_run.
 def test_persistent_nonfinite_gradients_fail_the_run(run: Run, strategy: str) -> None:
     script = edited(SCRIPT, {"range(1, 31)": "range(1, 201)", "LINE": edited(GRADIENT, {"VALUE": "inf"})})
     outcome = run(script, strategy=strategy)
@@ -152,7 +148,6 @@ def test_persistent_nonfinite_second_optimizer_fails_run(run: Run, strategy: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "Asynchronous"])
-@pytest.mark.sweep_except("Synchronous")
 def test_server_catches_unreported_nonfinite_gradient(run: Run, strategy: str) -> None:
     lies = (
         "from paceline.training.backends.parameter_server.client import gradient_buckets\n"

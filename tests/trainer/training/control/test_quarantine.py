@@ -95,7 +95,6 @@ def test_quarantined_worker_is_replaced_and_run_succeeds(run: Run, mode: str) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.sweep_except("AllReduce")
 def test_one_faulty_optimizer_triggers_quarantine(run: Run, mode: str) -> None:
     script = edited(SCRIPT, {"loader =": f"{SECOND}loader =", STEP: edited(TWO_STEPS, {"SPOILS": ONCE})})
     outcome = run(edited(script, {"EPOCHS": epochs(mode)}), strategy=mode, workers=2, checkpoint={"everySteps": 1000})

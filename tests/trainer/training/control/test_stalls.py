@@ -49,7 +49,6 @@ def test_reports_carry_the_scripts_timeout_unless_the_manifest_overrules_it(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_longer_script_timeout_takes_precedence(run: Run) -> None:
     script = """
         import datetime, time, torch.distributed as dist
@@ -230,7 +229,6 @@ def test_hung_worker_is_restarted_at_the_timeout(run: Run, strategy: str, setup:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_optimizerless_script_fails_once_a_worker_waits(run: Run) -> None:
     outcome = run(NO_OPTIMIZER, strategy="AllReduce", gradients={"timeoutSeconds": 4})
     assert "cannot tell whether one hangs" in outcome.output

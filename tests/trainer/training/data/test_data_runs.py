@@ -57,7 +57,6 @@ if rank == 0:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous")
 def test_sharding_survives_peeks_and_follows_the_seed(run: Run, strategy: str) -> None:
     orders, spec = [], {"strategy": strategy}
     if strategy in PATIENT:
@@ -125,7 +124,6 @@ TOLD = "all workers have reported the same loss for 20 steps: do they all read t
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize(("own", "averaged", "times"), [("0", "False", 1), ("rank", "False", 0), ("rank", "True", 0)])
-@pytest.mark.sweep_except("0-False-1-Synchronous", "rank-True-0-Synchronous")
 def test_identical_data_on_all_workers_warns_once(run: Run, strategy: str, own: str, averaged: str, times: int) -> None:
     script = edited(SAME, {"SEED": "0", "OWN": own, "AVERAGED": averaged})
     outcome = run(script, strategy=strategy)
@@ -147,7 +145,6 @@ EARLY = "import paceline\npaceline.all_gather(1)\nif paceline.rank() == 0:\n    
     ],
     ids=["other calls", "fewer calls"],
 )
-@pytest.mark.sweep_except("other calls-Synchronous", "fewer calls-Asynchronous")
 def test_mismatched_collectives_fail_with_a_clear_error(run: Run, script: str, words: str, strategy: str) -> None:
     outcome = run(script, strategy=strategy)
     assert outcome.code == 1
@@ -156,7 +153,6 @@ def test_mismatched_collectives_fail_with_a_clear_error(run: Run, script: str, w
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous", "AllReduce")
 def test_script_that_only_gathers_succeeds(run: Run, strategy: str) -> None:
     outcome = run("import paceline\nprint('SUM', sum(paceline.all_gather(paceline.rank() + 1)))\n", strategy=strategy)
     assert outcome.code == 0, outcome.output

@@ -322,7 +322,6 @@ for step, x in paceline.steps(paceline.shard(loader, lengths=lengths), 1000):  #
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
 def test_real_run_resumes_exactly_after_kills_and_a_restart(tmp_path, strategy):

@@ -111,7 +111,6 @@ with torch.no_grad():
 
 
 @pytest.mark.parametrize("topology", ["AllReduce", "ParameterServer"])
-@pytest.mark.sweep_except("AllReduce")
 def test_shorter_shard_is_padded_only_in_training(run: Run, tmp_path: Path, topology: str) -> None:
     spec = {
         "strategy": "AllReduce" if topology == "AllReduce" else "Synchronous",

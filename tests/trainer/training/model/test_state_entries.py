@@ -67,7 +67,6 @@ def assert_equal(found, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("Synchronous")
 def test_final_weights_export_and_resume_equal_the_state_dict(tmp_path, mode):
     file = write(tmp_path, SCRIPT, manifest(["python", "train.py"], mode, checkpoint={"everySteps": 8}))
     calm = tmp_path / "calm"

@@ -44,7 +44,6 @@ for epoch in range(3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_resume_does_not_repeat_between_epoch_changes(run: Run, strategy: str) -> None:
     settings = {"strategy": strategy, "workers": 2, "checkpoint": {"everySteps": 10, "keep": 9}}
     whole = run(SCRIPT, **settings)
@@ -79,7 +78,6 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.randn(40, 4), batch_si
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_buffers_changed_between_optimizer_steps_are_restored(run: Run, strategy: str) -> None:
     settings = {"strategy": strategy, "checkpoint": {"everySteps": 6}}
     whole = run(TWO_MODELS, **settings)

@@ -81,13 +81,11 @@ def check_same(outcome: Outcome, expected: Outcome, servers: str) -> None:
 
 
 @ROWS
-@pytest.mark.sweep
 def test_resumed_run_equals_undisturbed_run(run: Run, reference: Reference, strategy: str, servers: str) -> None:
     whole = reference(device_manifest(strategy, "cpu"), SCRIPT)
     check_same(run(SCRIPT, "--resume", first_checkpoint(whole), **settings(strategy, servers)), whole, servers)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_cpu_servers_resume_from_servers_on_a_device(run: Run, reference: Reference, strategy: str) -> None:
     whole = reference(device_manifest(strategy, "sim"), SCRIPT)
@@ -96,7 +94,6 @@ def test_cpu_servers_resume_from_servers_on_a_device(run: Run, reference: Refere
 
 
 @ROWS
-@pytest.mark.sweep
 def test_replacement_continues_random_number_sequence(
     tmp_path: Path, reference: Reference, strategy: str, servers: str
 ) -> None:
@@ -109,7 +106,6 @@ def test_replacement_continues_random_number_sequence(
     assert [(each["replica"], each["alone"]) for each in outcome.result["restarts"]] == [("worker-1", True)]
 
 
-@pytest.mark.sweep
 def test_lost_shard_saved_from_replica_on_a_device(tmp_path: Path, reference: Reference) -> None:
     runner = started(tmp_path, device_manifest("Synchronous", "sim", replication=1), SCRIPT)
     killed_when(runner, "ps-1", lambda: steps_of(tmp_path) >= 3)
@@ -119,7 +115,6 @@ def test_lost_shard_saved_from_replica_on_a_device(tmp_path: Path, reference: Re
 
 
 @pytest.mark.parametrize("more", [{}, {"overlapSteps": 1, "encoding": "Int8"}], ids=["plain", "overlap"])
-@pytest.mark.sweep_except("overlap")
 def test_two_process_pod_resumes_exactly(run: Run, more: dict[str, Any]) -> None:
     spec = settings("LocalSteps", "sim", localSteps={"steps": 2, **more}) | {"workers": 1, "processes": 2}
     # The second process resumes from the first one's snapshot with a new seed, so its dropout would differ.
@@ -134,7 +129,6 @@ def test_two_process_pod_resumes_exactly(run: Run, more: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize(("strategy", "state"), [("AllReduce", 2), ("LocalSteps", 2), ("Synchronous", 0)])
-@pytest.mark.sweep_except("AllReduce-2")
 def test_resume_holds_optimizer_state_only_once(run: Run, strategy: str, state: int) -> None:
     spec = {"strategy": strategy, "workers": 1, "checkpoint": {"everySteps": 1, "keep": 10}}
     fresh = run(MEMORY, **spec)

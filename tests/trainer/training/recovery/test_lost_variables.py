@@ -81,7 +81,6 @@ def test_diverging_control_flow_after_replacement_is_reported(run, strategy, tur
 
 
 @pytest.mark.parametrize("strategy", ["AllReduce", "Synchronous"])
-@pytest.mark.sweep_except("AllReduce")
 def test_forgotten_best_weights_are_reported(run, strategy):
     outcome = run(epochs("pass", "model.load_state_dict(best['weights'])"), strategy=strategy, **SPEC)
     assert outcome.code == 0, outcome.output
@@ -90,7 +89,6 @@ def test_forgotten_best_weights_are_reported(run, strategy):
     assert "they are the best since that step only" in warnings
 
 
-@pytest.mark.sweep
 def test_loop_restarting_its_loader_makes_all_updates(run):
     fetch = "try: x = next(source)\n    except StopIteration: source = iter(batches); x = next(source)"
     outcome = run(START + edited(STEPS, {"FETCH": fetch}), strategy="AllReduce", **SPEC)
@@ -120,7 +118,6 @@ print("updates", round(model.bias.item()))
 """
 
 
-@pytest.mark.sweep
 def test_prefetching_epoch_loop_resumes(run):
     outcome = run(START + PREFETCHING, strategy="Synchronous", **SPEC)
     assert outcome.code == 0, outcome.output

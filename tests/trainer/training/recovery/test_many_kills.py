@@ -129,7 +129,6 @@ def test_training_survives_repeated_kills(
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
-@pytest.mark.sweep
 def test_ring_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
     """One worker is spared, because losing all at once would cause a full restart."""
     seed = chosen_seed()
@@ -153,7 +152,6 @@ def test_ring_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.timeout(300 + 25 * (IN_STEPS + AT_RANDOM))
-@pytest.mark.sweep
 def test_synchronous_with_min_replicas_survives_repeated_kills(tmp_path: Path) -> None:
     seed, epochs = chosen_seed(), 5 + 4 * (IN_STEPS + AT_RANDOM)
     manifest = min_replicas.asked()

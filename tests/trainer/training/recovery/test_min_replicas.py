@@ -74,7 +74,6 @@ GATHERS = SCRIPT + "    print(epoch, paceline.mean(float(step)))\n"
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_lagging_replacement_catches_up_during_mean(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(), GATHERS)
     hold_replacements(tmp_path)
@@ -91,7 +90,6 @@ def test_lagging_replacement_catches_up_during_mean(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(everySteps=5), SCRIPT)
     hold_replacements(tmp_path)
@@ -128,7 +126,6 @@ def test_resume_from_checkpoint_saved_without_a_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_workers_wait_below_min_replicas(tmp_path: Path) -> None:
     def weights(folder: Path, kills: bool) -> Outcome:
         folder.mkdir()

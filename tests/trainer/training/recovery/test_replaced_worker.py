@@ -63,7 +63,6 @@ def test_killed_worker_is_replaced_with_exact_result(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.sweep
 def test_replacement_may_start_later_than_gradient_timeout(
     tmp_path: Path, undisturbed: Callable[[str], Outcome], mode: str
 ) -> None:
@@ -105,7 +104,6 @@ COME = edited(SCRIPT, {"model, optimizer = paceline": WAITS + "model, optimizer 
     ("mode", "variables"),
     [*((mode, variables) for mode in MODES for variables in ({}, {"GATHERS": "1"})), ("AllReduce", {"DIES": "1"})],
 )
-@pytest.mark.sweep_except("AllReduce-variables2")
 def test_worker_killed_during_startup_is_replaced_alone(
     tmp_path: Path, reference: Reference, mode: str, variables: dict[str, str]
 ) -> None:
@@ -214,7 +212,6 @@ if "PACELINE_KILL_STEPS" not in os.environ:  # `make sweep` has all
 @pytest.mark.slow
 @pytest.mark.scalable
 @pytest.mark.parametrize(("mode", "script", "place"), CASES)
-@pytest.mark.sweep_except("Synchronous-two batches for a step-drawn 1")
 def test_varied_scripts_recover_exactly_from_worker_loss(
     tmp_path: Path, reference: Reference, mode: str, script: str, place: str
 ) -> None:

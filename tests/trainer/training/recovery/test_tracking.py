@@ -54,7 +54,6 @@ def steps_in(file: Path) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep_except("AllReduce")
 def test_replacement_logs_each_step_once(run: Run, tmp_path: Path, strategy: str) -> None:
     outcome = run(edited(SCRIPT, {"REGISTER": ""}), strategy=strategy, checkpoint=CHECKPOINT)
     assert outcome.code == 0, outcome.output

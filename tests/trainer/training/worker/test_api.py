@@ -64,7 +64,6 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver", "fork"])
-@pytest.mark.sweep_except("fork")
 def test_data_loader_processes_know_their_rank(run: Run, method: str) -> None:
     outcome = run(edited(SPAWNED, {"METHOD": method}))
     assert outcome.code == 0, outcome.output

@@ -35,7 +35,6 @@ for step in range(1, 30):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["raise ValueError('at five')", "sys.exit('at five')"])
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Asynchronous-sys.exit('at five')", "AllReduce-raise ValueError('at five')")
 def test_failed_run_records_its_last_steps(run: Run, strategy: str, how: str) -> None:
     outcome = run(edited(SCRIPT, {"HOW": how}), strategy=strategy)
     assert outcome.code == 1

@@ -76,7 +76,6 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", MODES)
-@pytest.mark.sweep_except("Synchronous")
 def test_forked_child_does_not_affect_the_worker(run: Run, strategy: str) -> None:
     server = {"parameterServer": {"strategy": strategy, **PATIENT[strategy]}} if strategy in PATIENT else {}
     outcome = run(FORKS, strategy=strategy, name=strategy, **server)
@@ -94,7 +93,6 @@ def test_forked_child_does_not_affect_the_worker(run: Run, strategy: str) -> Non
 @pytest.mark.parametrize(
     ("strategy", "starts"), [("Synchronous", "fork"), ("Synchronous", "spawn"), ("AllReduce", "fork")]
 )
-@pytest.mark.sweep_except("AllReduce-fork")
 def test_multiprocessing_child_can_be_the_worker(run: Run, strategy: str, starts: str) -> None:
     script = edited(WITHIN, {"STARTS": starts})
     outcome = run(edited(script, {"FAILS": "False"}), strategy=strategy)

@@ -144,7 +144,6 @@ NATIVE = {
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("Synchronous")
 @pytest.mark.parametrize("kind", [*MODES, *NATIVE])
 def test_workers_collect_after_the_same_steps(tmp_path, kind):
     strategy = "AllReduce" if kind in NATIVE else kind

@@ -61,7 +61,6 @@ def run_as_in_a_pod(folder: Path, script: str, strategy: str, resources: Any, vi
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("distribute")
 @pytest.mark.parametrize("script", [DISTRIBUTED, NATIVE], ids=["distribute", "native"])
 def test_invisible_gpu_fails_the_worker(script: str, tmp_path: Path) -> None:
     code, output = run_as_in_a_pod(tmp_path, script, "AllReduce", LIMIT, visible="-1")
@@ -70,7 +69,6 @@ def test_invisible_gpu_fails_the_worker(script: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("servers", "native")
 @pytest.mark.parametrize(
     ("script", "strategy", "resources", "visible"),
     [
@@ -97,7 +95,6 @@ print("sees", os.environ["CUDA_VISIBLE_DEVICES"], os.environ["LOCAL_RANK"], pace
 
 @pytest.mark.slow
 @pytest.mark.real_start
-@pytest.mark.sweep
 def test_accelerate_ignores_local_rank_with_parameter_servers(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "64,65")
     outcome = run(SELECTS_ITS_GPU + DISTRIBUTED)
@@ -107,7 +104,6 @@ def test_accelerate_ignores_local_rank_with_parameter_servers(run: Run, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize(("device", "unused"), [("cpu", 0), ("sim", None)])
 def test_simulated_device_reports_only_a_cpu_model_as_unused(
     device: str, unused: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

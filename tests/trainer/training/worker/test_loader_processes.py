@@ -33,7 +33,6 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "method", ["fork", *(pytest.param(method, marks=pytest.mark.real_start) for method in ("spawn", "forkserver"))]
 )
-@pytest.mark.sweep_except("fork")
 def test_sigterm_to_all_processes_saves_a_checkpoint(tmp_path: Path, method: str) -> None:
     spec = manifest(["python", "train.py"], workers=1, checkpoint={"everySteps": 100_000})
     runner = started(tmp_path, spec, edited(SCRIPT, {"METHOD": method, "STEPS": "2000"}))

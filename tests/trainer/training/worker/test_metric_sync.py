@@ -28,7 +28,6 @@ score("default")
 """
 
 
-@pytest.mark.sweep_except("Synchronous-True")
 @pytest.mark.parametrize(("strategy", "warns"), [("Synchronous", True), ("AllReduce", False)])
 def test_unsynced_metric_warns_and_the_fixes_work(run: Run, strategy: str, warns: bool) -> None:
     outcome = run(START + CURES, strategy=strategy)
@@ -39,7 +38,6 @@ def test_unsynced_metric_warns_and_the_fixes_work(run: Run, strategy: str, warns
     assert ("covers only one worker's data" in outcome.output) == warns
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(("strategy", "code"), [("Synchronous", 0), ("AllReduce", 1)])
 def test_evaluation_on_rank_0_works_or_names_the_fix(run: Run, strategy: str, code: int) -> None:
     outcome = run(START + "if paceline.rank() == 0: score('alone')", strategy=strategy)

@@ -66,7 +66,6 @@ def test_sigterm_to_any_process_loses_no_step(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # CI interrupts and resumes runs in test_local_steps.py and test_layouts.py.
 def test_interrupted_run_saves_and_prints_how_to_resume(tmp_path: Path, undisturbed: Outcome) -> None:
     outcome = terminated_run(tmp_path, saving(undisturbed.result["strategy"]), "runner")
     assert (outcome.code, outcome.result["result"]) == (130, "Interrupted"), outcome.output
@@ -84,7 +83,6 @@ def test_interrupted_run_saves_and_prints_how_to_resume(tmp_path: Path, undistur
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-@pytest.mark.sweep
 def test_script_under_a_shell_saves_on_sigterm(tmp_path: Path, strategy: str) -> None:
     document = saving(strategy)
     container = document["spec"]["workers"]["template"]["spec"]["containers"][0]
@@ -96,7 +94,6 @@ def test_script_under_a_shell_saves_on_sigterm(tmp_path: Path, strategy: str) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OTHERS)
-@pytest.mark.sweep_except("Asynchronous")
 def test_terminated_worker_saves_before_it_is_replaced(tmp_path: Path, strategy: str) -> None:
     outcome = terminated_run(tmp_path, saving(strategy), "worker-1")
     assert outcome.code == 0, outcome.output
@@ -109,7 +106,6 @@ def test_terminated_worker_saves_before_it_is_replaced(tmp_path: Path, strategy:
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["runner", pytest.param("first server", marks=pytest.mark.sweep), "all"])
 @pytest.mark.parametrize("strategy", OTHERS)
-@pytest.mark.sweep
 def test_asynchronous_sigterm_loses_at_most_a_step_per_worker(tmp_path: Path, strategy: str, who: str) -> None:
     outcome = terminated_run(tmp_path, saving(strategy), who)
     if who == "runner":
@@ -170,7 +166,6 @@ def test_second_signal_stops_the_run_immediately(tmp_path: Path, strategy: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-@pytest.mark.sweep_except("AllReduce")
 def test_second_signal_stops_a_blocked_worker(tmp_path: Path, strategy: str) -> None:
     """With AllReduce the worker blocks in torch's C++ code, where Python runs no signal handler."""
     runner = in_the_long_step(tmp_path, saving(strategy, runPolicy={"backoffLimit": 0}))
@@ -195,7 +190,6 @@ def test_second_signal_stops_a_blocked_worker(tmp_path: Path, strategy: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", EXACT)
-@pytest.mark.sweep_except("AllReduce")
 def test_workers_exit_within_the_grace_period(tmp_path: Path, strategy: str) -> None:
     document = saving(strategy)
     document["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = 2
@@ -234,7 +228,6 @@ def mine(*_):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [True, False], ids=["before", "after"])
-@pytest.mark.sweep_except("after")
 def test_scripts_own_sigterm_handler_is_kept(tmp_path: Path, before: bool) -> None:
     sets, anchor = "signal.signal(signal.SIGTERM, mine)\n", "torch.manual_seed(100"
     script = OWN + (sets + SLOW if before else edited(SLOW, {anchor: sets + anchor}))

@@ -83,7 +83,6 @@ def test_script_can_set_a_default_device(strategy: str, run: Run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_distribute_works_in_inference_mode_with_float64(run: Run) -> None:
     before = "torch.set_default_dtype(torch.float64); torch.use_deterministic_algorithms(True)"
     text = edited(SCRIPT, {"BEFORE": before, "CONTEXT": "torch.inference_mode()", "AFTER": ""})

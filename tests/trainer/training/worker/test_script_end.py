@@ -29,7 +29,6 @@ SOON = "import paceline.training.worker.script_end as end; end.FIRST_SECONDS = 0
         ("Synchronous", EXEC, 1),
     ],
 )
-@pytest.mark.sweep_except("Synchronous-import os; os._exit(0)-2")
 def test_silent_exit_fails_the_run_immediately(strategy: str, end: str, workers: int, run: Run) -> None:
     outcome = run(
         script(5, 0) + "\n" + end + "\n", strategy=strategy, workers=workers, gradients={"timeoutSeconds": 3600}

@@ -151,7 +151,6 @@ for _ in range(2 if paceline.rank() == 1 else 5):
 """
 
 
-@pytest.mark.sweep
 def test_worker_that_leaves_early_is_named_although_the_ring_stays_silent(run):
     outcome = run(LEAVES_EARLY, strategy="AllReduce", gradients={"timeoutSeconds": 20})
     assert outcome.code == 1
@@ -160,7 +159,6 @@ def test_worker_that_leaves_early_is_named_although_the_ring_stays_silent(run):
 
 
 @pytest.mark.parametrize("on_loss", ["Wait", "Continue"])
-@pytest.mark.sweep  # test_device_recovery.py restarts trainings on a device.
 def test_min_replicas_without_gloo_warns_and_restarts(tmp_path, on_loss):
     training = manifest(
         ["python", "train.py"], "AllReduce", checkpoint={"to": str(tmp_path / "saved"), "everySteps": 3}
@@ -200,7 +198,6 @@ print("FOUND", json.dumps(seen))
 """
 
 
-@pytest.mark.sweep  # tests/cuda trains with a framework on several devices.
 def test_trainer_has_one_local_main_process_and_shuts_its_group_down(run):
     outcome = run(TRAINER, strategy="AllReduce")
     assert found(outcome) == [["sim:0", -7.5, 0, [True] * 4], ["sim:0", -7.5, 0, [False] * 4]]
@@ -224,7 +221,6 @@ print("uses the device:", torch.sim.max_memory_allocated() > 0)
 
 
 @pytest.mark.parametrize("visible", ["0", "0,1"])
-@pytest.mark.sweep
 def test_fsdp_example_uses_gpus_unless_they_are_shared(run, monkeypatch, visible):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     outcome = run(FSDP_EXAMPLE, strategy="AllReduce")

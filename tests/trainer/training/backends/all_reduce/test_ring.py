@@ -111,7 +111,6 @@ def test_broken_ring_is_announced_to_survivors_only(coordinator: Coordinator) ->
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.sweep_except("0")
 def test_store_add_counts_once_despite_cut_connections(coordinator: Coordinator, seed: int) -> None:
     relay = Cutting(coordinator.acceptor.address, random.Random(seed), cuts=8, most=4000)
     stores = [RendezvousStore(launch(Role.WORKER, rank, relay.address)) for rank in range(WORKERS)]

@@ -151,7 +151,6 @@ def test_diverged_weights_fail_the_training(run: Run) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [5, 4])  # of either; after 10 the weights are compared at once, after 8 at the end
 @pytest.mark.parametrize("change", ["model[0].weight.data.zero_()", "model.half()"])
-@pytest.mark.sweep_except("model[0].weight.data.zero_()-5")
 def test_script_may_change_weights_after_last_step(run: Run, change: str, steps: int) -> None:
     outcome = run(script(steps, end=f"if paceline.rank() == 0: {change}"), strategy="AllReduce", workers=2)
     assert outcome.code == 0, outcome.output

@@ -151,7 +151,6 @@ def test_server_waits_for_each_batch_of_buckets_and_not_each_bucket() -> None:
     assert [json.loads(line) for line in done.stdout.splitlines()] == [[5, 2 * 2], [5, 2 * 3 + 1]]
 
 
-@pytest.mark.sweep
 def test_gradients_changed_after_sending_are_resent(run: Run) -> None:
     outcome = run(WRITES, workers=1, gradients={"bucketMib": 0.03})
     assert outcome.code == 0, outcome.output

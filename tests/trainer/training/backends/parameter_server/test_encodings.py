@@ -57,7 +57,6 @@ def test_encoding_shrinks_traffic_without_accumulating_error(tmp_path: Path, enc
 
 
 @each_encoding
-@pytest.mark.sweep_except("Int8")
 def test_skipped_steps_and_resends_keep_residual_unchanged(tmp_path: Path, encoding: str) -> None:
     def disturb(step: int, weight: torch.Tensor) -> None:
         if step == 3:
@@ -122,7 +121,6 @@ def test_encoding_leaves_other_dtypes_exact(tmp_path: Path, encoding: str) -> No
 
 
 @pytest.mark.parametrize("strategy", ENCODED_MODES)
-@pytest.mark.sweep_except("Asynchronous", "BackupWorkers")
 def test_every_strategy_converges_with_int8(tmp_path: Path, strategy: str) -> None:
     def script(worker: Worker) -> None:
         model = torch.nn.ParameterList([torch.nn.Parameter(torch.zeros_like(GRADIENT))])

@@ -89,7 +89,6 @@ def _counts(folder: Path, seen: list[int], step: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_terminating_replica_holder_saves_before_exit(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, replicated_manifest(), SLOW)
     eventually(lambda: steps_of(tmp_path) >= 8 or runner.poll() is not None)
@@ -103,7 +102,6 @@ def test_terminating_replica_holder_saves_before_exit(tmp_path: Path, undisturbe
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_losing_two_servers_falls_back_to_checkpoint(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, replicated_manifest(every=10), SLOW)
     newest = tmp_path / "run/checkpoints/step-000000010/checkpoint.json"
@@ -118,7 +116,6 @@ def test_losing_two_servers_falls_back_to_checkpoint(tmp_path: Path, undisturbed
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_successive_server_losses_resume_exactly(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, replicated_manifest(), SLOW)
     for attempt, name in enumerate(("ps-1", "ps-0", "ps-2"), start=1):
@@ -136,7 +133,6 @@ def test_successive_server_losses_resume_exactly(tmp_path: Path, undisturbed: Ou
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_server_loss_after_worker_replacement_resumes_exactly(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, replicated_manifest(), edited(SLOW, {"0.02": "0.1"}))
     killed_when(runner, "worker-1", lambda: steps_of(tmp_path, 1) >= 4)
@@ -151,7 +147,6 @@ def test_server_loss_after_worker_replacement_resumes_exactly(tmp_path: Path, un
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize("lost", [0, 2])
 def test_surviving_servers_save_without_launcher(tmp_path: Path, undisturbed: Outcome, lost: int) -> None:
     runner = started(tmp_path, replicated_manifest(), SLOW)
@@ -176,7 +171,6 @@ MEANS = edited(SLOW, {"        step += 1\n": "        step += 1\n        pacelin
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_unreplayable_script_falls_back_to_checkpoint(tmp_path: Path, undisturbed: Outcome) -> None:
     runner = started(tmp_path, replicated_manifest(every=8), held_after(15, MEANS))
     killed_when(runner, "ps-1", lambda: steps_of(tmp_path) >= 14)
@@ -209,7 +203,6 @@ REFUSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 def test_varied_scripts_resume_exactly_after_server_loss(tmp_path: Path, kind: str) -> None:
     seed = chosen_seed()
@@ -247,7 +240,6 @@ HOLD = """\
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("place", "step", "message"),
     [

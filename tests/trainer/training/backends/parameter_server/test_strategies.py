@@ -74,7 +74,6 @@ def test_each_strategy_is_deterministic_or_replayable(run: Run, mode: Mode) -> N
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES.values() if not mode.ring], ids=lambda mode: mode.name)
-@pytest.mark.sweep_except("BackupWorkers")
 def test_each_update_uses_configured_quorum(run: Run, mode: Mode) -> None:
     outcome = ended(run(script(20, 0.002), strategy=mode.name, workers=modes.WORKERS))
     pushes = pushes_of_updates(outcome.folder / "arrivals-ps-0.csv")

@@ -98,7 +98,6 @@ def test_layout_equals_one_process(undisturbed, layout):
     assert not list(outcome.folder.glob("weights-worker-*"))
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_killed_worker_ends_with_undisturbed_weights(run, undisturbed, layout):
     outcome = run(script(layout, hook=KILL), strategy="AllReduce", workers=4, **SETTINGS)
@@ -133,7 +132,6 @@ def test_workers_with_the_same_batches_drop_out_alike_in_a_new_mesh(run, two_sha
     assert all("had 12 steps and has 30" in line for line in warnings), "equal losses are expected"
 
 
-@pytest.mark.sweep  # test_checkpoint_files.py kills a save, and test_fsdp2.py resumes shards after a kill.
 def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, two_shards):
     outcome = run(two_shard_script(KILL_WHILE_SAVING + KILL_WHILE_LOADING), strategy="AllReduce", **SETTINGS)
     assert_same_weights(outcome, two_shards)
@@ -141,7 +139,6 @@ def test_kills_during_a_save_and_a_restart_leave_the_previous_checkpoint(run, tw
     assert cli.main(["checkpoint", "verify", str(outcome.folder)]) == 0
 
 
-@pytest.mark.sweep  # test_preemption.py sends SIGTERM to each kind of process.
 def test_sigterm_saves_all_shards_and_loses_no_step(two_shards, tmp_path):
     terminate = "at_step(6, lambda _: is_first_time() and (Path('happened').touch(), os.kill(os.getppid(), 15)))"
     slow_down = "\nfor step in range(6, 12): at_step(step, lambda _: paceline._launch().resume or time.sleep(2))"
@@ -152,7 +149,6 @@ def test_sigterm_saves_all_shards_and_loses_no_step(two_shards, tmp_path):
     assert_same_weights(resume_from_hint(tmp_path, interrupted), two_shards)
 
 
-@pytest.mark.sweep
 def test_restart_from_an_object_store(run, two_shards, s3_server, monkeypatch, tmp_path):
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)
@@ -188,7 +184,6 @@ def test_export_and_torch_read_the_same_weights_as_a_whole_checkpoint_has(undist
     torch.testing.assert_close(loaded, {name: expected[name] for name in loaded}, rtol=0, atol=0)
 
 
-@pytest.mark.sweep_except("whole-fsdp")
 @pytest.mark.parametrize(("saved", "layout"), [("whole", "fsdp"), ("fsdp", "whole")])
 def test_checkpoint_of_the_other_kind_is_refused(run, undisturbed, saved, layout):
     checkpoint = undisturbed(saved).folder / FIRST_CHECKPOINT
@@ -248,7 +243,6 @@ for _ in paceline.epochs(batches, 2):
 """
 
 
-@pytest.mark.sweep
 @pytest.mark.timeout(1200)
 def test_check_resume_passes_two_optimizers_buffers_and_changes_after_a_step(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -258,7 +252,6 @@ def test_check_resume_passes_two_optimizers_buffers_and_changes_after_a_step(tmp
     assert output.count("exact; all resumed from step") == 4
 
 
-@pytest.mark.sweep
 def test_slow_worker_is_named(run):
     outcome = run(script("fsdp", "--steps", "40"), "--slow", "worker-1=500ms", strategy="AllReduce")
     assert (outcome.result["findings"][0]["cause"], outcome.result["findings"][0]["workers"]) == ("compute", [1])

@@ -43,7 +43,6 @@ weights.save = seen
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ddp_script_refuses_gradient_encoding(run: Run) -> None:
     outcome = run(DDP, strategy="AllReduce", gradients={"encoding": "BFloat16"})
     assert outcome.code == 1, outcome.output
@@ -84,7 +83,6 @@ model.register_comm_hook(local.PostLocalSGDState(None, dist.new_subgroups(1)[0],
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AROUND)
-@pytest.mark.sweep
 def test_zero_and_post_local_sgd_optimizers_train(run: Run, name: str) -> None:
     script = "import torch.distributed.optim\n" + edited(DDP, {"CHANGE": "pass", SGD: AROUND[name]})
     outcome = run(script, strategy="AllReduce")
@@ -93,7 +91,6 @@ def test_zero_and_post_local_sgd_optimizers_train(run: Run, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_crashed_ddp_worker_is_named(run: Run) -> None:
     change = "if step == 5 and rank == 1: os._exit(3)"
     outcome = run(edited(DDP, {"CHANGE": change}), strategy="AllReduce", workers=3)
@@ -102,7 +99,6 @@ def test_crashed_ddp_worker_is_named(run: Run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # CI has the row `by-hand` in test_torch_distributed.py.
 def test_script_with_manual_all_reduce_succeeds(run: Run) -> None:
     script = """
     import torch, torch.distributed as dist
@@ -129,7 +125,6 @@ def test_error_before_model_creation_is_reported(run: Run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ddp_combined_with_distribute_is_refused(run: Run) -> None:
     script = """
     import torch, paceline, torch.distributed as dist

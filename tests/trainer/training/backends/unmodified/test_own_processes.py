@@ -59,7 +59,6 @@ def test_worker_may_train_in_one_child_process(run: Run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # Another process could take the port.
 def test_children_of_single_worker_train_together(run: Run) -> None:
     port = unused_port()
     join = 'os.environ["GLOO_SOCKET_IFNAME"] = "lo"; ' + OWN_PORT % port
@@ -70,7 +69,6 @@ def test_children_of_single_worker_train_together(run: Run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_multi_device_lightning_is_refused_with_working_fix(run: Run) -> None:
     refused = run(LIGHTNING % "devices=2", strategy="AllReduce")
     assert refused.code == 1, refused.output
@@ -118,7 +116,6 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.sweep  # The other tests here start child processes too.
 def test_dcp_saves_in_a_child_process(run: Run) -> None:
     outcome = run(SAVES_IN_A_PROCESS, strategy="AllReduce")
     assert outcome.code == 0, outcome.output

@@ -70,7 +70,6 @@ def assert_names_worker_1(outcome: Outcome, steps: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_fsdp_example_learns_and_names_slow_worker(tmp_path: Path) -> None:
     example = yaml.safe_load(EXAMPLE.read_text())
     example["spec"]["workers"]["template"]["spec"]["containers"][0]["args"] = ["--steps", "25"]
@@ -84,7 +83,6 @@ def test_fsdp_example_learns_and_names_slow_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_parallel_layouts_name_the_slow_worker(run: Run, layout: str) -> None:
     workers, setup = LAYOUTS[layout]
@@ -113,7 +111,6 @@ for x in paceline.shard(torch.utils.data.DataLoader(torch.ones(32, 4), 4)):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("joined")
 @pytest.mark.parametrize(
     ("script", "message"),
     [
@@ -145,7 +142,6 @@ for epoch in range(3):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_uneven_inputs_in_join_succeed(run: Run) -> None:
     outcome = run(START + UNEVEN, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
@@ -171,7 +167,6 @@ KILL = "if step == 12 and paceline.rank() == 1 and not os.path.exists('killed'):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("init-first")
 @pytest.mark.parametrize(("before", "after"), [(INIT, ""), ("", INIT)], ids=["init-first", "distribute-first"])
 def test_init_process_group_works_with_distribute(run: Run, before: str, after: str) -> None:
     outcome = run(BOTH.format(before=before, after=after, each=SUM), strategy="AllReduce", checkpoint={"everySteps": 5})
@@ -188,7 +183,6 @@ dist.init_process_group("unconnected", store=dist.HashStore(), rank=paceline.ran
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize(("before", "alone"), [(INIT, False), (UNCONNECTED, True)], ids=["gloo", "unconnected"])
 def test_ring_recovers_beside_existing_default_group(run: Run, before: str, alone: bool) -> None:
     script = BOTH.format(before=before, after="", each=f"__import__('time').sleep(0.1)\n    {KILL}")
@@ -199,7 +193,6 @@ def test_ring_recovers_beside_existing_default_group(run: Run, before: str, alon
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize(("before", "after"), [(INIT, ""), ("", INIT)], ids=["init-first", "distribute-first"])
 def test_parameter_servers_refuse_init_process_group(run: Run, before: str, after: str) -> None:
     outcome = run(BOTH.format(before=before, after=after, each=""))
@@ -208,7 +201,6 @@ def test_parameter_servers_refuse_init_process_group(run: Run, before: str, afte
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("failure", "policy"), [("os.kill(os.getpid(), 9)", {}), ("1 / 0", {"backoffLimit": 1})], ids=["kill", "error"]
 )
@@ -258,7 +250,6 @@ assert accelerator.num_processes == {processes}
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 @pytest.mark.real_start
 @pytest.mark.parametrize(
     ("imports", "prepare", "processes"), [("", "accelerator.prepare", 2), ("import paceline", "paceline.distribute", 1)]
@@ -278,7 +269,6 @@ torch.optim.SGD(first.parameters(), lr=0.01).step()
 
 
 @pytest.mark.slow
-@pytest.mark.sweep_except("no-wrapper", "by-hand")
 @pytest.mark.parametrize(
     ("setup", "part"),
     [

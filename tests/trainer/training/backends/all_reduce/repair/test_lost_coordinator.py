@@ -154,7 +154,6 @@ def test_coordinator_is_replaced_without_checkpoints(tmp_path: Path, sha: str) -
     assert restarts(outcome) == [("coordinator-0", True)]
 
 
-@pytest.mark.sweep
 def test_coordinator_is_replaced_after_sigterm(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", KILLS="0 forward 2 coordinator-0", SIGNAL=str(int(signal.SIGTERM)), PAUSE="0.8")
     assert outcome.result["weights_sha256"] == sha
@@ -176,7 +175,6 @@ NOT_FINITE = edited(
 @pytest.mark.parametrize(
     ("script", "question"), [(EXCHANGES, "gather"), (NOT_FINITE, "gradients")], ids=["mean", "not finite"]
 )
-@pytest.mark.sweep
 def test_collective_calls_survive_a_killed_coordinator(tmp_path: Path, script: str, question: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
     for number, phase in enumerate(("asks", "answered")):
@@ -185,7 +183,6 @@ def test_collective_calls_survive_a_killed_coordinator(tmp_path: Path, script: s
         assert restarts(outcome) == [("coordinator-0", True)]
 
 
-@pytest.mark.sweep
 def test_new_coordinator_does_not_await_finished_worker(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", ALONE="yes")
     assert outcome.result["weights_sha256"] == sha

@@ -69,7 +69,6 @@ def kill(runner: int, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_skipped_batch_does_not_block_rejoining(tmp_path: Path) -> None:
     skips_step = edited(
         SCRIPT,
@@ -93,7 +92,6 @@ for epoch in range(1000):"""
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ring_waits_when_the_script_prefetches(tmp_path: Path) -> None:
     fetches = edited(SCRIPT, {"\nfor epoch in range(1000):": AHEAD, "in loader:": "in ahead(loader):"})
     assert "ahead(loader)" in fetches
@@ -120,7 +118,6 @@ def cut_off():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_partitioned_worker_exits_and_is_replaced_alone(tmp_path: Path) -> None:
     first = 'paceline.rank() == 1 and os.environ["PACELINE_INCARNATION"] == "0"'
     cut = edited(SCRIPT, {STEPPED: f"{STEPPED}        if steps.made == 8 and {first}: cut_off()\n"})
@@ -180,7 +177,6 @@ setattr(kind, name, dies)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
-@pytest.mark.sweep
 def test_ring_continues_after_death_during_rejoin(tmp_path: Path, what: str) -> None:
     runner = started(tmp_path, asked(), DIES_DURING_REJOIN, WHILE=what)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
@@ -209,7 +205,6 @@ if os.environ["PACELINE_INCARNATION"] != "0":
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_joining_worker_gets_a_current_snapshot_from_a_replaced_coordinator(tmp_path):
     """Its own snapshot is from before the data was resharded, so a replay from there can end in another epoch."""
     runner = started(tmp_path, asked(), PAUSES_BEFORE_SNAPSHOT + SCRIPT)
@@ -256,7 +251,6 @@ while paceline.rank() == 2 and (not os.path.islink("pid-0") or psutil.pid_exists
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_replacement_after_last_step_is_not_needed(tmp_path: Path) -> None:
     runner = started(tmp_path, asked(), JOINS_AFTER_LAST_STEP)
     eventually(lambda: len(lines(tmp_path, 1)) >= 6)
@@ -272,7 +266,6 @@ def test_replacement_after_last_step_is_not_needed(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("rejoins", [True, False], ids=["rejoins", "never-joins"])
 @pytest.mark.parametrize("waits", [True, False], ids=["in-turn", "together"])
-@pytest.mark.sweep
 def test_new_coordinator_knows_the_dropped_workers(tmp_path: Path, rejoins: bool, waits: bool) -> None:
     """A worker and the coordinator are lost, together or in turn, and the worker's replacement may never join."""
     runner = started(tmp_path, asked(), SCRIPT)
@@ -307,7 +300,6 @@ EXTRA_REDUCTIONS_AND_LOADERS = edited(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ring_shrinks_with_extra_reductions_and_loaders(tmp_path: Path) -> None:
     outcome = run(tmp_path, 0, script=EXTRA_REDUCTIONS_AND_LOADERS)
     assert outcome.code == 0, outcome.output
@@ -319,7 +311,6 @@ RANK_0_PEEKS = edited(SCRIPT, {"for epoch in": "if paceline.rank() == 0: next(it
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ring_shrinks_when_rank_0_peeks_at_data(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=RANK_0_PEEKS)
     assert outcome.code == 0, outcome.output
@@ -333,7 +324,6 @@ MEANS = edited(
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ring_shrinks_when_script_calls_mean(tmp_path: Path) -> None:
     outcome = run(tmp_path, 1, script=MEANS)
     assert outcome.code == 0, outcome.output
@@ -356,7 +346,6 @@ for x in paceline.shard(iter([torch.full((2, 4), float(i)) for i in range(900)])
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_ring_waits_when_data_cannot_be_reread(tmp_path: Path) -> None:
     assert_ring_waits(tmp_path, GENERATED)
     batches = [items[0] for worker in range(WORKERS) for items in lines(tmp_path, worker)]

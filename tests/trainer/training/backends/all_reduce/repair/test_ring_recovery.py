@@ -96,7 +96,6 @@ def test_killed_workers_do_not_change_the_weights(tmp_path: Path, sha: str, dies
 
 
 @pytest.mark.parametrize("place", ["forward", "backward", "stepped"])
-@pytest.mark.sweep_except("backward")
 def test_broken_ring_connections_need_no_restart(tmp_path: Path, sha: str, place: str) -> None:
     outcome = run(tmp_path / "run", DIES=f"1 {place} 5,0 {place} 9,1 {place} 9", CUTS="yes")
     assert outcome.result["weights_sha256"] == sha
@@ -137,7 +136,6 @@ optimizer = torch.optim"""
 
 
 @pytest.mark.parametrize("calls", [1, 2, 3])
-@pytest.mark.sweep
 def test_ring_recovers_from_death_during_rejoin(tmp_path: Path, sha: str, calls: int) -> None:
     outcome = run(tmp_path / "run", DIES_DURING_REJOIN, DIES="1 forward 5", CALLS=str(calls))
     assert outcome.result["weights_sha256"] == sha
@@ -168,7 +166,6 @@ optimizer = torch.optim"""
 
 
 @pytest.mark.parametrize("what", ["GroupMaker.make_default", "GroupMaker.make", "RingGroup.receive"])
-@pytest.mark.sweep_except("RingGroup.receive")
 def test_replacement_survives_peer_death_during_rejoin(tmp_path: Path, sha: str, what: str) -> None:
     outcome = run(tmp_path / "run", PEER_DIES_DURING_REJOIN, DIES="1 forward 9", WHILE=what)
     assert outcome.result["weights_sha256"] == sha
@@ -185,7 +182,6 @@ CHANGES_A_LARGE_BUFFER = edited(SCRIPT, {"steps.made += 1\n": "steps.made += 1; 
 
 
 @pytest.mark.parametrize("script", [REDUCES_ITSELF, CHANGES_A_LARGE_BUFFER], ids=["reduces itself", "large buffer"])
-@pytest.mark.sweep
 def test_unreplayable_script_resumes_from_checkpoint(tmp_path: Path, script: str) -> None:
     undisturbed = run(tmp_path / "undisturbed", script)
     outcome = run(tmp_path / "killed", script, DIES="1 backward 9")
@@ -203,7 +199,6 @@ FORGETS_THE_SCHEDULE = edited(
 )
 
 
-@pytest.mark.sweep
 def test_unregistered_scheduler_forces_a_full_restart(tmp_path: Path) -> None:
     outcome = run(tmp_path / "run", FORGETS_THE_SCHEDULE, DIES="1 backward 9")
     assert [alone for _, alone in restarts(outcome)] == [True, False]
@@ -225,14 +220,12 @@ REDUCES_LATER = edited(
 
 
 @pytest.mark.real_start
-@pytest.mark.sweep
 def test_rebuilt_ring_serves_the_scripts_all_reduce(tmp_path: Path, sha: str) -> None:
     outcome = run(tmp_path / "run", REDUCES_LATER, DIES="1 backward 9")
     assert outcome.result["weights_sha256"] == sha
     assert restarts(outcome) == [("worker-1", True)]
 
 
-@pytest.mark.sweep  # CI has this error in test_ring.py and launch/test_failures.py.
 def test_worker_that_exits_early_is_named(tmp_path: Path) -> None:
     script = edited(
         SCRIPT,

@@ -252,7 +252,6 @@ SAMPLE = (
 
 
 @pytest.mark.parametrize("name", SCRIPTS if WHOLE else SAMPLE)  # `make sweep` has all
-@pytest.mark.sweep  # test_ring_recovery.py kills workers at each point of a step.
 def test_ring_recovery_preserves_weights_across_scripts(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)
@@ -288,7 +287,6 @@ for epoch in range(2):
 
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
 @pytest.mark.parametrize("place", ["backward 5", "stepped 6", "backward 8"][:: 1 if WHOLE else 2])
-@pytest.mark.sweep
 def test_prefetched_batch_survives_a_killed_worker(tmp_path: Path, mode: str, place: str) -> None:
     expected = outcome_of(tmp_path / "undisturbed", FETCHES_AHEAD, mode, VICTIM="1").result
     outcome = outcome_of(tmp_path / "killed", FETCHES_AHEAD, mode, VICTIM="1", DIES=place)
@@ -297,7 +295,6 @@ def test_prefetched_batch_survives_a_killed_worker(tmp_path: Path, mode: str, pl
 
 
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep
 def test_step_before_the_loop_repeats_with_a_warning(tmp_path: Path, mode: str) -> None:
     early = "optimizer.zero_grad(); model(torch.ones(4, 6)).square().mean().backward(); optimizer.step()\n"
     outcome = outcome_of(tmp_path / "killed", script(STEP, ADAM + early), mode, VICTIM="1", DIES="backward 6")
@@ -317,7 +314,6 @@ if not WHOLE:
 
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
-@pytest.mark.sweep
 def test_synchronous_recovery_preserves_script_weights(tmp_path: Path, name: str) -> None:
     text, deaths = SCRIPTS[name]
     victim = str(list(SCRIPTS).index(name) % 2)

@@ -37,7 +37,6 @@ def trained(folder: Path, steps: int, bounds: bool, best: float | None = None) -
 
 @pytest.mark.parametrize("overlap", [0, 3])
 @pytest.mark.parametrize("steps", [5, 10, 14, 50])
-@pytest.mark.sweep_except("10-0", "14-3")
 def test_weight_changes_after_steps_preserve_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int, overlap: int
 ) -> None:

@@ -20,7 +20,6 @@ PLAIN = {"learningRate": 1, "momentum": 0}
 
 
 @pytest.mark.parametrize(("replicas", "steps"), [(2, 1), (1, 7)])
-@pytest.mark.sweep_except("2-1")
 def test_multiprocess_learners_match_all_reduce(run: Run, replicas: int, steps: int) -> None:
     """With one local step or one learner, LocalSteps is plain data parallelism."""
     settings = local(steps=steps, outer=PLAIN)
@@ -68,7 +67,6 @@ def test_lost_learner_restarts_while_others_continue(tmp_path: Path, victim: int
 
 
 @pytest.mark.parametrize(("before", "after"), [((4, 1), (2, 2)), ((2, 2), (4, 1)), ((2, 2), (1, 4))])
-@pytest.mark.sweep
 def test_resume_with_different_learner_size_loses_no_sample(
     tmp_path: Path, before: tuple[int, int], after: tuple[int, int]
 ) -> None:
@@ -104,7 +102,6 @@ def test_resume_with_different_learner_size_loses_no_sample(
     assert used.total() <= 1600 + 40, "none is there twice, but for filling up an uneven rest"
 
 
-@pytest.mark.sweep
 def test_overlapped_learner_run_replays_exactly(run: Run) -> None:
     settings = local(steps=10, quorum=1, overlapSteps=4, encoding="Int8")
     outcome = run(shared(2400), workers=2, processes=2, parameterServer=settings)
@@ -151,7 +148,6 @@ def test_learner_processes_share_weights_mid_round_and_an_error_in_one_fails_the
     assert sums[0] != sums[2]
 
 
-@pytest.mark.sweep
 def test_killing_one_learner_process_counts_one_restart(run: Run) -> None:
     servers = local(steps=10, quorum=1, updates=30)
     outcome = run(shared(3600, 100), "--kill", "worker-3@1s+2s", workers=2, processes=2, parameterServer=servers)

@@ -36,7 +36,6 @@ if paceline.rank() == 0:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"overlapSteps": 2, "encoding": "Int8"}], ids=["plain", "overlap"])
-@pytest.mark.sweep_except("overlap")
 def test_resume_is_exact_and_ends_with_merged_model(run: Run, tmp_path: Path, settings: dict[str, Any]) -> None:
     spec = {"parameterServer": local(steps=5, **settings), "checkpoint": {"everySteps": 1, "keep": 10}}
     whole = run(SCRIPT, **spec)
@@ -49,7 +48,6 @@ def test_resume_is_exact_and_ends_with_merged_model(run: Run, tmp_path: Path, se
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_resume_with_more_workers_keeps_optimizer_state(run: Run) -> None:
     spec = {"parameterServer": local(steps=5), "checkpoint": {"everySteps": 1, "keep": 10}}
     script = edited(SCRIPT, {"paceline.epochs(batches, 2)": "range(2)"})

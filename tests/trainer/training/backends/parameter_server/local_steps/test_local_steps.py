@@ -130,7 +130,6 @@ def test_one_local_sgd_step_matches_synchronous(run: Run) -> None:
 
 
 @pytest.mark.parametrize("overlap", [0, 4])
-@pytest.mark.sweep
 def test_slow_worker_contributes_without_delaying_quorum(run: Run, overlap: int) -> None:
     settings = {
         "workers": 3,
@@ -195,7 +194,6 @@ def test_kill_option_records_restart_and_absence(run: Run) -> None:
     assert lost["absent"] > 0.5, "one of three was away for 2 s at least"
 
 
-@pytest.mark.sweep
 def test_killed_worker_does_not_block_full_quorum(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server sees that the process has ended. The grace period and the replacement's delay outlast the test."""
     for name, value in Timeouts(worker_grace=3600, short_worker_grace=3600).to_environment().items():
@@ -224,7 +222,6 @@ def test_interrupt_saves_steps_of_unfinished_round(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["BFloat16", "Int8", "Int4"])
-@pytest.mark.sweep_except("Int8")
 def test_encoded_training_drops_a_nonfinite_round_and_converges(run: Run, encoding: str) -> None:
     """Error feedback sends the rounding errors later, so the weights still reach the target."""
     spoiled = "(loss * (float('nan') if seen == 15 and paceline.rank() == 1 else 1)).backward()"
@@ -266,7 +263,6 @@ def only_sets(reference: Reference, steps: int) -> Outcome:
 
 
 @pytest.mark.parametrize("steps", [5, 7])
-@pytest.mark.sweep_except("7")
 def test_weights_set_by_script_are_kept_exactly(run: Run, reference: Reference, steps: int) -> None:
     outcome = only_sets(reference, steps)
     found = weights(outcome)

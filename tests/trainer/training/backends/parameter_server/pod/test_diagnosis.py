@@ -19,7 +19,6 @@ for step in range(40):
 
 
 @pytest.mark.parametrize(("strategy", "slow"), [("Synchronous", 3), ("Synchronous", 2), ("Asynchronous", 3)])
-@pytest.mark.sweep_except("Synchronous-3")
 def test_slow_worker_is_named_and_not_its_pod(run: Run, strategy: str, slow: int) -> None:
     settings = {"asynchronous": {"maxStaleness": 1000}} if strategy == "Asynchronous" else {}
     script = edited(SCRIPT, {"    optimizer.step()\n": "    optimizer.step()\n    time.sleep(0.02)\n"})
@@ -34,7 +33,6 @@ def test_slow_worker_is_named_and_not_its_pod(run: Run, strategy: str, slow: int
         assert max(workers, key=lambda worker: worker["last_arrivals"])["worker"] == slow
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("reduces", [False, True])
 def test_costly_exchange_gets_the_advice_unless_the_option_is_set(run: Run, reduces: bool) -> None:
     script = edited(SCRIPT, {"Linear(100, 100)": "Linear(100, 20_000)"})

@@ -40,7 +40,6 @@ def undisturbed(reference: Reference) -> Outcome:
 
 @pytest.mark.parametrize("victim", ["worker-1", "worker-2", "ps-0"])
 @pytest.mark.parametrize("signal", ["SIGKILL", "SIGTERM"])
-@pytest.mark.sweep_except("SIGKILL-worker-1", "SIGKILL-ps-0", "SIGTERM-worker-2")
 def test_disturbed_run_ends_with_the_undisturbed_weights(
     run: Run, undisturbed: Outcome, signal: str, victim: str
 ) -> None:
@@ -55,7 +54,6 @@ def test_disturbed_run_ends_with_the_undisturbed_weights(
 
 
 @pytest.mark.parametrize(("before", "after"), [(True, False), (False, True)])
-@pytest.mark.sweep_except("True-False")
 def test_checkpoint_resumes_with_the_option_changed(
     run: Run, reference: Reference, tmp_path: Path, before: bool, after: bool
 ) -> None:
@@ -82,7 +80,6 @@ with open(f"{os.environ['SEEN']}-{paceline.rank()}", "w") as seen:
 """
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(("before", "after"), [(True, True), (True, False), (False, True)])
 def test_asynchronous_resume_loses_no_sample(
     run: Run, reference: Reference, tmp_path: Path, before: bool, after: bool

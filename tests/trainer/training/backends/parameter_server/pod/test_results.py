@@ -128,7 +128,6 @@ if "alone" in sys.argv:
 """
 
 
-@pytest.mark.sweep
 def test_trainer_equals_one_process(run: Run, tmp_path: Path) -> None:
     trained = final_weights(run(TRAINER, **pods()))
     subprocess.run([sys.executable, "train.py", "alone"], cwd=tmp_path, env=environment(), check=True)
@@ -182,7 +181,6 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.sweep
 def test_script_has_the_result_that_it_has_without_the_option(run: Run, tmp_path: Path, variant: str) -> None:
     script = edited(LOOP, VARIANTS[variant])
     models = []
@@ -193,7 +191,6 @@ def test_script_has_the_result_that_it_has_without_the_option(run: Run, tmp_path
     torch.testing.assert_close(models[1], models[0], rtol=0, atol=1e-6)
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize("variant", ["BFloat16", "Int8", "half precision"])
 def test_rounded_training_stays_close_to_the_exact_one(run: Run, variant: str) -> None:
     is_half = variant == "half precision"
@@ -220,7 +217,6 @@ ShardConnection._receive = receive
 """
 
 
-@pytest.mark.sweep
 def test_pod_keeps_equal_weights_if_a_connection_breaks_during_a_reply(run: Run, tmp_path: Path) -> None:
     """The repeated reply is exact, so it differs from the encoded buckets that the leader has already passed on."""
     script = (
@@ -246,7 +242,6 @@ def test_pod_of_four_moves_a_quarter_of_the_bytes(run: Run) -> None:
 
 
 @pytest.mark.parametrize("strategy", [name for name in STRATEGIES if name not in ("Synchronous", "LocalSteps")])
-@pytest.mark.sweep_except("Asynchronous")
 def test_strategy_counts_pods_and_replays_exactly(run: Run, tmp_path: Path, strategy: str) -> None:
     outcome = run(LOOP, **pods(strategy))
     assert outcome.code == 0, outcome.output
@@ -295,7 +290,6 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-@pytest.mark.sweep_except("table", "fewer steps")
 def test_script_that_cannot_work_is_refused(run: Run, mistake: str) -> None:
     edits, message = MISTAKES[mistake]
     outcome = run(edited(LOOP, edits), **pods(workers=1))

@@ -50,14 +50,12 @@ def first(tmp_path_factory):
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 4])
-@pytest.mark.sweep_except("3")
 def test_resume_on_any_number_of_servers_is_exact(tmp_path, first, monkeypatch, servers):
     monkeypatch.setattr(table_files, "PIECE_BYTES", 20_000)  # Two or three stripes.
     together(training(range(3, 5)), tmp_path, shards=servers, resume=str(first / SAVED), checkpoint=EVERY_SIXTH)
     assert_close(saved(tmp_path), saved(first), 0)
 
 
-@pytest.mark.sweep
 def test_tables_resume_from_an_object_store(tmp_path, first, s3_server, monkeypatch):
     for name, value in s3_server.environment().items():
         monkeypatch.setenv(name, value)

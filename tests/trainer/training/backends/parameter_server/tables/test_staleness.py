@@ -76,7 +76,6 @@ def test_prefetched_rows_count_as_stale(tmp_path, caplog, strategy, staleness):
 @pytest.mark.parametrize(
     "strategy", ["Asynchronous", "BackupWorkers", "StaleSynchronous", "Ringmaster", "DelayAdaptive"]
 )
-@pytest.mark.sweep_except("Asynchronous")
 def test_replay_gives_the_same_weights(tmp_path, strategy):
     def script(worker):
         model, optimizers = distributed(worker, "Adagrad", device="meta")

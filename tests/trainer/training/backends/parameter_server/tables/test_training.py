@@ -154,7 +154,6 @@ def test_gradient_scaler_unscales_rows(tmp_path):
     assert_close(saved(tmp_path), one_process("Adagrad", 2, dtype=torch.float32), 1e-5)
 
 
-@pytest.mark.sweep
 @pytest.mark.filterwarnings("ignore")
 def test_compiled_model_equals_one_process(tmp_path):
     def script(worker):
