@@ -33,7 +33,7 @@ def test_numpy_float_among_optimizer_settings_arrives():
     ids=lambda field: str(field)[:30],
 )
 def test_step_with_invalid_field_is_refused(field):
-    with pytest.raises(ProtocolError, match=rf"malformed Report.*rows\[0\].{next(iter(field))}"):
+    with pytest.raises(ProtocolError, match=rf"malformed StepsReport.*rows\[0\].{next(iter(field))}"):
         parse({"rows": [STEP | field], "reported": {}}, StepsReport)
 
 
