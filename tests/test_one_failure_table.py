@@ -33,6 +33,7 @@ from paceline_operator.decisions.failure_policy import UNANSWERED_SECONDS
 from paceline_operator.inputs import termination_message
 from tests.operator.builders import Scene, a_spec
 from tests.support.operator_decide import settle
+from tests.support.records import settings_of
 from tests.support.runs import eventually, manifest
 
 RANKS = 4
@@ -137,6 +138,7 @@ def run_pods(folder: Path, command: list[str], processes: int, workers: int = RA
                 role, ordinal, "test", "a" * 32, spec, ("127.0.0.1:1",), termination_log=str(log)
             )
             own = replace(settings, timeouts=Timeouts(stopped=0.1, worker_exit=600)).to_environment()
+            own |= settings_of(folder).to_environment()
             own["PACELINE_PROCESSES"] = str(processes if role is Role.WORKER else 1)
             words = [sys.executable, "-m", "paceline.entrypoint", *(command if role is Role.WORKER else ["true"])]
             running[log] = stack.enter_context(subprocess.Popen(words, cwd=folder, env=os.environ | own))
