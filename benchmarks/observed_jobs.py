@@ -18,8 +18,8 @@ from pathlib import Path
 from benchmarks import diagnosis, networks
 from benchmarks.runs import environment
 from benchmarks.slowed_scripts import script
-from paceline.diagnosis.observe.analysis import Analysis
-from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
+from paceline.diagnosis.observe.analysis import JobAnalysis
+from paceline.diagnosis.observe.rank_logs import LogEntry, LogName, LogWriter
 from paceline.diagnosis.observe.settings import Settings
 from tests.support.observed_jobs import record
 
@@ -68,12 +68,12 @@ def analysis_load() -> str:
     """Return a sentence with the CPU time that the analysis needs for each second of a simulated job."""
     with tempfile.TemporaryDirectory(prefix="paceline-bench-") as folder:
         writers = [LogWriter(Path(folder), 0, LogName(rank, RANKS, f"{rank // 8:08x}")) for rank in range(RANKS)]
-        analysis = Analysis(Settings(folder, "0" * 8, "bench", 300))
+        analysis = JobAnalysis(Settings(folder, "0" * 8, "bench", 300))
         start = time.monotonic()
         spent = 0.0
         for tick in range(2, 2 * SECONDS + 2):
             for rank, writer in enumerate(writers):
-                writer.append([Record() if tick % 2 else _step(rank, tick // 2)])
+                writer.append([LogEntry() if tick % 2 else _step(rank, tick // 2)])
             began = time.process_time()
             analysis.poll(start + tick / 2)
             spent += time.process_time() - began
@@ -83,10 +83,10 @@ def analysis_load() -> str:
     return f"The analysis of {RANKS:,} ranks uses {spent / SECONDS:.0%} of one CPU ({found})."
 
 
-def _step(rank: int, step: int) -> Record:
+def _step(rank: int, step: int) -> LogEntry:
     made = record(rank, [step], SLOW_RANK)
     if step % 3 == 0:
-        return Record(made.steps)
+        return LogEntry(made.steps)
     part, activity, _, _, seconds = made.samples.lines[0]
     lines = [(part, activity, ("model.py", line, "forward"), "", seconds / LINES) for line in range(LINES)]
     stacks = [((*"abcdefghij", str(line)), 1 / LINES) for line in range(LINES)]

@@ -9,7 +9,7 @@ import pytest
 from paceline.base.transport.frames import FrameKind, Header
 from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.observe.job_statistics import JobStatistics
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.telemetry import metrics
 from paceline.launch.command import measured_job
@@ -87,9 +87,9 @@ def test_every_caller_reports_the_same_stall(monkeypatch, capsys, caplog, caller
     def after(seconds, reports, step):
         clock.now = seconds
         records = [
-            Record(idle=replace(each, seconds=seconds, still_seconds=seconds))
+            LogEntry(idle=replace(each, seconds=seconds, still_seconds=seconds))
             if each
-            else Record(record(rank, [step]).steps)
+            else LogEntry(record(rank, [step]).steps)
             for rank, each in enumerate(reports)
         ]
         return poll(seconds, records)

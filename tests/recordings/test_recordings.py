@@ -9,12 +9,12 @@ import pytest
 from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.observe.job_statistics import JobStatistics
 from paceline.diagnosis.observe.log_reader import checked
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 
 
 def analyzed(name):
     data = gzip.decompress(Path(__file__).with_name(f"{name}.json.gz").read_bytes())
-    logs = msgspec.json.decode(data, type=list[list[Record]])
+    logs = msgspec.json.decode(data, type=list[list[LogEntry]])
     job = JobStatistics(Job.observed(name, len(logs)), stall_seconds=300)
     for rank, records in enumerate(logs):
         for record in records:

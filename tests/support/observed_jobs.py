@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
+from paceline.diagnosis.observe.rank_logs import LogEntry, LogName, LogWriter
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis.measurements import WorkerFacts
@@ -87,12 +87,12 @@ def record(rank, steps, slow=None):
         (StepPart.BETWEEN, Activity.SCRIPT, ("train.py", 7, "main"), "", own),
     ]
     samples = ReportedSamples(len(rows), len(rows), lines, [(("main",), 1.0)])
-    return Record(rows, WorkerFacts(f"node-{rank // 2}"), samples, software=("cpu", "gloo", "2.8"))
+    return LogEntry(rows, WorkerFacts(f"node-{rank // 2}"), samples, software=("cpu", "gloo", "2.8"))
 
 
 def write_ranks(folder, observer, ranks, size, previous=0, slow=None, ends=True):
     """Write 30 steps for each rank, and return the writers."""
     writers = [LogWriter(Path(folder), previous, LogName(rank, size, observer)) for rank in ranks]
     for rank, writer in zip(ranks, writers, strict=True):
-        writer.append([record(rank, range(1, 31), slow), Record(is_last=ends)])
+        writer.append([record(rank, range(1, 31), slow), LogEntry(is_last=ends)])
     return writers

@@ -20,7 +20,7 @@ from functools import partial
 
 from paceline_core.failures import policy, repetition
 from paceline_core.failures.ends import End
-from paceline_core.failures.policy import Action, History, Policy, Verdict
+from paceline_core.failures.policy import Action, FailureVerdict, History, Policy
 from paceline_core.failures.recorded import RecordedFailure
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -130,11 +130,11 @@ def apply(observed: Observed, failed: Sequence[End]) -> Decision:
     return _record(observed, [verdict], failed if behind is None or not cause.is_victim else ())
 
 
-def _judge(observed: Observed, failed: Sequence[End], history: History) -> Verdict:
+def _judge(observed: Observed, failed: Sequence[End], history: History) -> FailureVerdict:
     return policy.decide(failed, observed.spec, Policy(), history, partial(_is_replaceable, observed))
 
 
-def _replaced_together(observed: Observed, first: Verdict, history: History) -> list[Verdict]:
+def _replaced_together(observed: Observed, first: FailureVerdict, history: History) -> list[FailureVerdict]:
     """Return `first`, and the verdict for each other failed pod that can be replaced individually.
 
     The remaining failures are handled in a later reconciliation.
@@ -233,7 +233,7 @@ def _record_disruption(observed: Observed, end: End, is_replaceable: bool) -> De
     return _record(observed, [policy.decide([end], observed.spec, Policy(), History(), lambda _: is_replaceable)])
 
 
-def _record(observed: Observed, verdicts: Sequence[Verdict], failed: Sequence[End] = ()) -> Decision:
+def _record(observed: Observed, verdicts: Sequence[FailureVerdict], failed: Sequence[End] = ()) -> Decision:
     """Record each verdict's failure, the root cause first, and fail the training if the first verdict says so.
 
     `failed` holds all failures that may be evidence about a node.
@@ -254,7 +254,7 @@ def _record(observed: Observed, verdicts: Sequence[Verdict], failed: Sequence[En
     return Decision(state if deadline is None else state.retrying_by(deadline), requeue_after=0)
 
 
-def _failure(observed: Observed, verdict: Verdict) -> RecordedFailure:
+def _failure(observed: Observed, verdict: FailureVerdict) -> RecordedFailure:
     end = verdict.cause
     pod = observed.by_replica.get(end.replica)
     scope = end.replica if verdict.action is Action.REPLACE else TRAINING

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import paceline
-from paceline.doctor.findings import Finding, Result, verdict
+from paceline.doctor.findings import CheckRow, Grade, verdict
 from paceline.doctor.machine import synchronize
 
 # The size of the all-reduce that is timed. Fast links reach their bandwidth only with large ones.
@@ -18,11 +18,11 @@ ACCELERATOR_MIB = 128
 REPEATS = 3
 
 
-def check(device: torch.device, shares_gpu: bool) -> Iterator[Finding]:
+def check(device: torch.device, shares_gpu: bool) -> Iterator[CheckRow]:
     """Check the collectives of the device's backend, or of gloo on the CPU if the workers share a GPU."""
     if shares_gpu and device.type != "cpu":
         untested = dist.get_default_backend_for_device(device)
-        yield Finding(untested, Result.WARNING, "not tested, because it needs a GPU for each worker")
+        yield CheckRow(untested, Grade.WARNING, "not tested, because it needs a GPU for each worker")
         device = torch.device("cpu")
     backend = dist.get_default_backend_for_device(device)
     group = None if dist.get_backend() == backend else dist.new_group(backend=backend)
@@ -30,7 +30,7 @@ def check(device: torch.device, shares_gpu: bool) -> Iterator[Finding]:
     yield _measure_bandwidth(device, group)
 
 
-def _check_results(device: torch.device, group: Any, backend: str) -> Finding:
+def _check_results(device: torch.device, group: Any, backend: str) -> CheckRow:
     """Check the results of an all-reduce, a broadcast and an all-gather on every worker."""
     size = dist.get_world_size()
     own = torch.full((1024,), dist.get_rank() + 1, dtype=torch.float32, device=device)
@@ -47,10 +47,10 @@ def _check_results(device: torch.device, group: Any, backend: str) -> Finding:
     if wrong:
         return verdict("collectives", False, f"{backend} gives wrong results on {', '.join(wrong)}")
     detail = f"all-reduce, broadcast and all-gather are right on {size} workers with {backend}"
-    return Finding("collectives", Result.OK, detail)
+    return CheckRow("collectives", Grade.OK, detail)
 
 
-def _measure_bandwidth(device: torch.device, group: Any) -> Finding:
+def _measure_bandwidth(device: torch.device, group: Any) -> CheckRow:
     """Time an all-reduce. Bus bandwidth is what each worker sends per second, so it compares with a link's speed."""
     mebibytes = CPU_MIB if device.type == "cpu" else ACCELERATOR_MIB
     data = torch.zeros(mebibytes << 18, dtype=torch.float32, device=device)
@@ -65,4 +65,4 @@ def _measure_bandwidth(device: torch.device, group: Any) -> Finding:
     size = dist.get_world_size()
     rate = data.nbytes * 2 * (size - 1) / size / seconds
     detail = f"{rate / 1e9:.3g} GB/s bus bandwidth: an all-reduce of {mebibytes} MiB takes {seconds * 1e3:.1f} ms"
-    return Finding("bandwidth", Result.OK, detail)
+    return CheckRow("bandwidth", Grade.OK, detail)

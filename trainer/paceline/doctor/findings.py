@@ -21,7 +21,7 @@ CAPTURE = "graph capture"
 RESUMING = (KILLED, SHARDED_RESUME)
 
 
-class Result(StrEnum):
+class Grade(StrEnum):
     """The outcome of a check. Only FAILED changes the exit code."""
 
     OK = "ok"
@@ -30,11 +30,11 @@ class Result(StrEnum):
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckRow:
     """The result of one check of `paceline doctor`, shown as one row of its table."""
 
     check: str
-    result: Result
+    result: Grade
     detail: str
 
     def to_line(self) -> str:
@@ -42,23 +42,23 @@ class Finding:
         return MARKER + json_text.dumps(astuple(self))
 
     @classmethod
-    def from_line(cls, line: str) -> "Finding | None":
+    def from_line(cls, line: str) -> "CheckRow | None":
         """Parse a line of a worker's output, or return None if it holds no finding."""
         try:
             check, result, detail = json.loads(line.partition(MARKER)[2])
-            return cls(check, Result(result), detail)
+            return cls(check, Grade(result), detail)
         except ValueError:
             return None
 
 
-def verdict(check: str, has_passed: bool, detail: str) -> Finding:
+def verdict(check: str, has_passed: bool, detail: str) -> CheckRow:
     """Return the finding of a check that either passes or fails."""
-    return Finding(check, Result.OK if has_passed else Result.FAILED, detail)
+    return CheckRow(check, Grade.OK if has_passed else Grade.FAILED, detail)
 
 
-def merged(by_worker: Sequence[Sequence[Finding]]) -> list[Finding]:
+def merged(by_worker: Sequence[Sequence[CheckRow]]) -> list[CheckRow]:
     """Return each distinct finding once. A finding that only some workers reported names those workers."""
-    workers: dict[Finding, list[int]] = {}
+    workers: dict[CheckRow, list[int]] = {}
     for worker, findings in enumerate(by_worker):
         for finding in findings:
             workers.setdefault(finding, []).append(worker)
@@ -66,12 +66,12 @@ def merged(by_worker: Sequence[Sequence[Finding]]) -> list[Finding]:
     return [
         finding
         if len(ranks) == len(by_worker)
-        else Finding(finding.check, finding.result, f"worker {ranges(ranks)}: {finding.detail}")
+        else CheckRow(finding.check, finding.result, f"worker {ranges(ranks)}: {finding.detail}")
         for finding, ranks in sorted(workers.items(), key=lambda item: checks.index(item[0].check))
     ]
 
 
-def table(findings: Sequence[Finding]) -> str:
+def table(findings: Sequence[CheckRow]) -> str:
     """Return a Markdown table that is also readable as text."""
     rows = [("Check", "Result", "Detail"), *(tuple(map(_cell, astuple(finding))) for finding in findings)]
     first = max(len(row[0]) for row in rows)

@@ -12,7 +12,7 @@ import torch
 
 import paceline
 from paceline.base._torch.device import name as device_name
-from paceline.doctor.findings import Finding, Result, verdict
+from paceline.doctor.findings import CheckRow, Grade, verdict
 from paceline.training.worker import gpu_driver
 from paceline_core.lifecycle.devices import CUDA_DEVICES
 from paceline_core.lifecycle.launch import PREFIX
@@ -37,14 +37,14 @@ def synchronize(device: torch.device) -> None:
     torch.get_device_module(device).synchronize(device)
 
 
-def check(device: torch.device) -> list[Finding]:
+def check(device: torch.device) -> list[CheckRow]:
     """Run the checks on this worker's machine and device, and return the findings."""
     versions = (
         f"Paceline {paceline.__version__}, torch {torch.__version__}, Python {platform.python_version()}, "
         f"{platform.system()} {platform.machine()}"
     )
     findings = [
-        Finding("software", Result.OK, versions),
+        CheckRow("software", Grade.OK, versions),
         check_driver(device, gpu_driver.inspect(), os.environ),
         _check_device(device),
         _check_compiler(),
@@ -56,33 +56,33 @@ def check(device: torch.device) -> list[Finding]:
         for name, value in os.environ.items()
     }
     if settings := sorted(f"{name}={value}" for name, value in shown.items() if name.startswith(SETTINGS)):
-        findings.append(Finding("settings", Result.OK, " ".join(settings)))
+        findings.append(CheckRow("settings", Grade.OK, " ".join(settings)))
     return findings
 
 
-def check_driver(device: torch.device, driver: gpu_driver.Driver, environment: Mapping[str, str]) -> Finding:
+def check_driver(device: torch.device, driver: gpu_driver.Driver, environment: Mapping[str, str]) -> CheckRow:
     """Check the GPU driver. The finding is a failure if the machine or the pod has a GPU that PyTorch does not see."""
     if device.type != "cpu":
         versions = f"NVIDIA {driver.version} for CUDA {driver.cuda}; torch is built for CUDA {driver.torch_cuda}"
-        return Finding("driver", Result.OK, versions if driver.version else f"{device.type} is available")
+        return CheckRow("driver", Grade.OK, versions if driver.version else f"{device.type} is available")
     if environment.get(CUDA_DEVICES) == "":
-        return Finding("driver", Result.OK, f"not used, because {CUDA_DEVICES} is empty")
+        return CheckRow("driver", Grade.OK, f"not used, because {CUDA_DEVICES} is empty")
     if driver.gpus or driver.has_device_files or PREFIX + "GPUS" in environment:
         return verdict("driver", False, f"PyTorch sees no GPU: {gpu_driver.likely_cause(driver, environment)}")
-    return Finding("driver", Result.OK, "no GPU found; the checks use the CPU")
+    return CheckRow("driver", Grade.OK, "no GPU found; the checks use the CPU")
 
 
-def check_rdma(has_library: bool, locked_bytes: int) -> Finding:
+def check_rdma(has_library: bool, locked_bytes: int) -> CheckRow:
     """Warn if a worker that has an RDMA device cannot use it."""
     if not has_library:
-        return Finding("RDMA", Result.WARNING, "the image lacks libibverbs, so NCCL uses TCP; install libibverbs1")
+        return CheckRow("RDMA", Grade.WARNING, "the image lacks libibverbs, so NCCL uses TCP; install libibverbs1")
     if locked_bytes != resource.RLIM_INFINITY and locked_bytes < LEAST_LOCKED_BYTES:
         detail = f"only {locked_bytes >> 20} MiB can be locked; set LimitMEMLOCK=infinity for the container runtime"
-        return Finding("RDMA", Result.WARNING, detail)
-    return Finding("RDMA", Result.OK, "a device, libibverbs and locked memory are available")
+        return CheckRow("RDMA", Grade.WARNING, detail)
+    return CheckRow("RDMA", Grade.OK, "a device, libibverbs and locked memory are available")
 
 
-def _check_device(device: torch.device) -> Finding:
+def _check_device(device: torch.device) -> CheckRow:
     """Multiply matrices, which fails if this build of PyTorch has no kernels for the device."""
     matrix = torch.rand(128, 128, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
     try:
@@ -99,11 +99,11 @@ def find_compiler() -> str | None:
     return shutil.which(os.environ["CXX"]) if "CXX" in os.environ else shutil.which("g++") or shutil.which("clang++")
 
 
-def _check_compiler() -> Finding:
+def _check_compiler() -> CheckRow:
     compiler = find_compiler()
     if compiler is None:
-        return Finding("compiler", Result.WARNING, "there is no C++ compiler, which torch.compile needs; install g++")
-    return Finding("compiler", Result.OK, f"{Path(compiler).name} is available for torch.compile")
+        return CheckRow("compiler", Grade.WARNING, "there is no C++ compiler, which torch.compile needs; install g++")
+    return CheckRow("compiler", Grade.OK, f"{Path(compiler).name} is available for torch.compile")
 
 
 def _can_load(library: str) -> bool:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 import paceline
 from paceline.base._torch.device import collective_backend
 from paceline.doctor import machine
-from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, KILLED, RESUMING, SHARDED_RESUME, Finding, Result
+from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, KILLED, RESUMING, SHARDED_RESUME, CheckRow, Grade
 from paceline.doctor.trial import STEPS, Trial
 from paceline_core.lifecycle.launch import ProcessSettings
 
@@ -27,17 +27,17 @@ CAPTURE_SECONDS = 3.0  # Paceline's threads read the events of earlier steps wit
 INDUCTOR_DEVICES = ("cpu", "cuda", "xpu")
 
 
-def run(name: str, launch: ProcessSettings) -> Finding:
+def run(name: str, launch: ProcessSettings) -> CheckRow:
     """Run one of the TRIALS, and return its finding. Workers that share a GPU use the CPU, as NCCL refuses them."""
     device = torch.device("cpu") if launch.shares_gpu else machine.own_device()
     dist.init_process_group(collective_backend(device))
     if name == CAPTURE and _graph_class(device) is None:
-        return Finding(name, Result.WARNING, "not tested, because it needs a GPU for each worker")
+        return CheckRow(name, Grade.WARNING, "not tested, because it needs a GPU for each worker")
     trial = Trial(device)
     TRIALS[name](trial, launch)
     finding = trial.compare(name)
-    if name == COMPILED and finding.result is Result.OK and not _generates_code(device):
-        return Finding(name, Result.WARNING, f"only traced, for lack of a compiler for {device.type}; {finding.detail}")
+    if name == COMPILED and finding.result is Grade.OK and not _generates_code(device):
+        return CheckRow(name, Grade.WARNING, f"only traced, for lack of a compiler for {device.type}; {finding.detail}")
     if name in RESUMING:
         return replace(finding, detail=f"resumed at step {paceline.completed_steps()}; {finding.detail}")
     return finding

@@ -10,7 +10,7 @@ from torch import nn
 
 import paceline
 from paceline.base._torch.sharding import is_dtensor
-from paceline.doctor.findings import Finding, verdict
+from paceline.doctor.findings import CheckRow, verdict
 from paceline.doctor.machine import synchronize
 
 STEPS = 40  # Twice the rounds that a straggler verdict needs.
@@ -73,7 +73,7 @@ class Trial:
             _loss(model, batch.to(self.device, self._dtype)).backward()
             optimizer.step()
 
-    def compare(self, check: str) -> Finding:
+    def compare(self, check: str) -> CheckRow:
         """Compare every worker's weights with those of one process that trains on all data on the CPU."""
         reference = _weights(_train_alone(self.data))
         distance = (_weights(self.model) - reference).norm() / (_weights(_network()) - reference).norm()

@@ -8,14 +8,14 @@ import torch
 
 import paceline
 from paceline.doctor import collectives, machine, torch_trials
-from paceline.doctor.findings import Finding, merged
+from paceline.doctor.findings import CheckRow, merged
 from paceline.doctor.trial import DeviceLoad, Trial
 from paceline_core.lifecycle.launch import ProcessSettings
 
 HALF_STEPS = 10  # In bfloat16.
 
 
-def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = None) -> Iterator[Finding]:
+def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = None) -> Iterator[CheckRow]:
     """Run the checks and test trainings, and yield each finding.
 
     Every worker must call this, and all get the same findings.
@@ -23,7 +23,7 @@ def examine(launch: ProcessSettings, checks_machine: bool, slowed: int | None = 
     device = machine.own_device()
     if checks_machine:
         by_worker = paceline.all_gather([finding.to_line() for finding in machine.check(device)])
-        yield from merged([list(filter(None, map(Finding.from_line, lines))) for lines in by_worker])
+        yield from merged([list(filter(None, map(CheckRow.from_line, lines))) for lines in by_worker])
     load = DeviceLoad(device) if launch.ordinal == slowed else None
     trials = {launch.spec.mode: Trial(device)}
     if launch.spec.knobs.local is None:

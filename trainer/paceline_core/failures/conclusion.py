@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from paceline_core.failures.ends import End
 from paceline_core.failures.explanation import explain
-from paceline_core.failures.policy import Verdict
+from paceline_core.failures.policy import FailureVerdict
 from paceline_core.failures.process import Process
 from paceline_core.failures.states import ProcessEnd
 from paceline_core.result import Failure
@@ -14,7 +14,7 @@ from paceline_core.status import Status
 REPORT_LENGTH = 500
 
 
-def failure_of(verdict: Verdict, status: Status, survivors: Mapping[str, bool]) -> Failure:
+def failure_of(verdict: FailureVerdict, status: Status, survivors: Mapping[str, bool]) -> Failure:
     """Return the root cause with its explanation.
 
     `survivors` maps the name of each process that did not fail by itself to whether it finished.

@@ -103,7 +103,7 @@ class History:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class FailureVerdict:
     """The decision about failures that were seen together: which is the root cause, and what to do."""
 
     cause: End
@@ -147,7 +147,7 @@ def decide(
     policy: Policy,
     history: History,
     is_replaceable: Callable[[End], bool | None] = lambda _: False,
-) -> Verdict:
+) -> FailureVerdict:
     """Return the verdict on one or more failures.
 
     `is_replaceable` says whether the training could take a replacement for the cause, or None if that is not known
@@ -159,7 +159,7 @@ def decide(
     repeated = history.repetition
     if counts and not cause.is_victim:
         repeated = repetition.after_failure(spec, repeated, cause, history.now)
-    verdict = Verdict(cause, others, rule.action, counts, repeated)
+    verdict = FailureVerdict(cause, others, rule.action, counts, repeated)
     hopeless = replace(verdict, action=Action.FAIL, restart_may_help=False)
     if why := _fatal_exit_code(spec, ordered):
         return replace(hopeless, why=why, reason=FATAL_EXIT_CODE)

@@ -15,7 +15,7 @@ from paceline.cli import main
 from paceline.cli.doctor import bug_report, local_runs
 from paceline.cli.doctor.command import pod_gpus
 from paceline.doctor import machine
-from paceline.doctor.findings import Finding, Result, merged, table
+from paceline.doctor.findings import CheckRow, Grade, merged, table
 from paceline.training.worker.gpu_driver import Driver
 from paceline_core.lifecycle.launch import Role
 from paceline_core.status import Verdict
@@ -114,7 +114,7 @@ def test_report_hides_secrets_in_findings_and_logs(tmp_path: Path, text: str, sh
     (tmp_path / "worker-0.log").write_text(text)
     report = tmp_path / "report.md"
     variables = {"API_TOKEN": "hunter two", "XDG_SESSION_ID": "1", "OTHER": "hunter"}
-    bug_report.write(report, [Finding("DDP run", Result.FAILED, text)], {"DDP": tmp_path}, variables)
+    bug_report.write(report, [CheckRow("DDP run", Grade.FAILED, text)], {"DDP": tmp_path}, variables)
     assert "hunter" not in report.read_text()
     assert report.read_text().endswith(f"| {shown} |\n\n## DDP: the end of worker-0.log\n\n    {shown}\n")
 
@@ -134,14 +134,14 @@ def test_invalid_worker_count_is_rejected(workers: str, capsys: pytest.CaptureFi
 @pytest.mark.parametrize(
     ("driver", "variables", "result"),
     [
-        (Driver("13.2"), {}, Result.OK),
-        (Driver("13.2"), {"PACELINE_GPUS": "1"}, Result.FAILED),
-        (Driver("13.2", "535.1", 12, 1), {}, Result.FAILED),
-        (Driver("13.2", "535.1", 12, 1), {"CUDA_VISIBLE_DEVICES": ""}, Result.OK),
+        (Driver("13.2"), {}, Grade.OK),
+        (Driver("13.2"), {"PACELINE_GPUS": "1"}, Grade.FAILED),
+        (Driver("13.2", "535.1", 12, 1), {}, Grade.FAILED),
+        (Driver("13.2", "535.1", 12, 1), {"CUDA_VISIBLE_DEVICES": ""}, Grade.OK),
     ],
 )
 def test_gpu_invisible_to_torch_fails_the_driver_check(
-    driver: Driver, variables: dict[str, str], result: Result
+    driver: Driver, variables: dict[str, str], result: Grade
 ) -> None:
     assert machine.check_driver(torch.device("cpu"), driver, variables).result is result
 
@@ -165,13 +165,13 @@ def test_local_runs_in_a_pod_get_two_of_its_gpus(pod: str, is_shared: bool, visi
 
 @pytest.mark.parametrize("named", [None, Verdict(0, 1.0, 0.1)])
 def test_wrong_straggler_verdict_fails_the_check(named: Any) -> None:
-    assert local_runs.check_straggler("mode", named).result is Result.FAILED
+    assert local_runs.check_straggler("mode", named).result is Grade.FAILED
 
 
 def test_table_names_differing_workers_and_escapes_cells() -> None:
-    same = Finding("software", Result.OK, "1.0")
-    good = Finding("driver", Result.OK, "580")
-    bad = Finding("driver", Result.FAILED, "a | b\nc")
+    same = CheckRow("software", Grade.OK, "1.0")
+    good = CheckRow("driver", Grade.OK, "580")
+    bad = CheckRow("driver", Grade.FAILED, "a | b\nc")
     assert table(merged([[good, same], [good, same], [bad, same]])).splitlines()[2:] == [
         "| driver   | ok     | worker 0-1: 580 |",
         r"| driver   | FAILED | worker 2: a \| b c |",

@@ -12,8 +12,8 @@ from prometheus_client import generate_latest
 
 from paceline.cli import main
 from paceline.diagnosis.observe import publisher, rank_logs
-from paceline.diagnosis.observe.analysis import Analysis
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.analysis import JobAnalysis
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.observe.settings import Settings
 from tests.support.observed_jobs import record, write_ranks
 
@@ -21,7 +21,7 @@ FIRST, SECOND = "a" * 8, "b" * 8
 
 
 def analysis(folder, observer=FIRST):
-    return Analysis(Settings(str(folder), observer, "job", 300, metrics_port=1))
+    return JobAnalysis(Settings(str(folder), observer, "job", 300, metrics_port=1))
 
 
 def named(result):
@@ -71,7 +71,7 @@ def test_reused_folder_shows_only_the_new_job_and_keeps_the_old(tmp_path, capsys
 
 def test_evaluation_after_the_training_leaves_its_findings(tmp_path, capsys):
     write_ranks(tmp_path, FIRST, [0, 1], 2, slow=1)
-    rank_logs.LogWriter(tmp_path, 1, rank_logs.LogName(0, 1, FIRST)).append([Record(is_last=True)])
+    rank_logs.LogWriter(tmp_path, 1, rank_logs.LogName(0, 1, FIRST)).append([LogEntry(is_last=True)])
     assert named(analysis(tmp_path).finish(0).to_json()) == [([1], 7, 0.4)]
     assert top(tmp_path, capsys)["phase"] == "Succeeded"
 
@@ -80,7 +80,7 @@ def test_processes_without_a_group_share_an_attempt_while_one_runs(tmp_path, mon
     following = analysis(tmp_path)
     for rank in range(3):
         writer = rank_logs.LogWriter(tmp_path, *rank_logs.join_others(tmp_path, FIRST))
-        writer.append([record(rank, range(1, 31 + rank)), Record(is_last=True)])
+        writer.append([record(rank, range(1, 31 + rank)), LogEntry(is_last=True)])
         following.poll(time.monotonic())
     result = following.finish(0).to_json()
     assert (result["observed_attempt"], result["applied_updates"], len(result["warnings"])) == (1, 93, 1)
@@ -134,7 +134,7 @@ def test_log_keeps_two_segments(tmp_path, monkeypatch, keeps_up):
         writer.append([record(0, [step])])
         if keeps_up:
             following.poll(time.monotonic())
-    writer.append([Record(is_last=True)])
+    writer.append([LogEntry(is_last=True)])
     result = following.finish(0).to_json()
     assert len(list(tmp_path.glob("attempts/1/*.jsonl"))) == 2
     assert result["version"] == 100

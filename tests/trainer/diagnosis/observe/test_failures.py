@@ -14,7 +14,7 @@ from paceline.cli import main
 from paceline.diagnosis.observe import analysis as analysis_module
 from paceline.diagnosis.observe import ends, outcome
 from paceline.diagnosis.observe.exception_notes import Note, StepNote
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.launch.local.ports import unused_port
@@ -23,7 +23,7 @@ from paceline_core.failures.states import Idle, ProcessEnd
 from tests.support.observed_jobs import TORCHRUN, record, result, script, start, write_ranks
 from tests.trainer.diagnosis.observe.test_analysis import FIRST, SECOND, analysis, top
 
-LOST = Record(is_last=True, end=ProcessEnd(1, "RuntimeError", is_victim=True))
+LOST = LogEntry(is_last=True, end=ProcessEnd(1, "RuntimeError", is_victim=True))
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,7 @@ def test_silent_node_is_named_also_after_its_victims_time_out(tmp_path, capsys):
     write_ranks(tmp_path, SECOND, [2, 3], 4, ends=False)
     following = analysis(tmp_path)
     following.poll(0)
-    for now, last in ((400, Record(idle=IdleReport(400, 400, (), True))), (407, Record()), (414, LOST)):
+    for now, last in ((400, LogEntry(idle=IdleReport(400, 400, (), True))), (407, LogEntry()), (414, LOST)):
         for writer in writers:
             writer.append([last])
         following.poll(now)
@@ -141,7 +141,7 @@ def test_transient_folder_errors_lose_no_record_and_are_not_reported_as_a_hang(t
             writer.append([record(0, [31]), record(0, [32])])
     following.poll(1000)
     assert top(tmp_path, capsys)["message"] == "the measurements of worker-0 have stopped"
-    writer.append([record(0, [33]), Record(is_last=True)])
+    writer.append([record(0, [33]), LogEntry(is_last=True)])
     with monkeypatch.context() as patch:
         patch.setattr(bounded_reading, "open_regular", fail)
         following.poll(1001)

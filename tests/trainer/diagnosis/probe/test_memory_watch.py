@@ -15,7 +15,7 @@ from prometheus_client import generate_latest
 from paceline.base import cgroups
 from paceline.diagnosis._torch import entry_points
 from paceline.diagnosis.analysis.worker_memory import WorkerMemory
-from paceline.diagnosis.observe.analysis import Analysis
+from paceline.diagnosis.observe.analysis import JobAnalysis
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.probe import memory_watch
 from paceline.diagnosis.probe.memory_watch import MemoryWatch
@@ -105,5 +105,5 @@ def test_workers_that_leak_together_get_one_warning_and_one_series(caplog: pytes
 def test_observed_rank_keeps_its_memory_after_it_has_died(tmp_path: Path) -> None:
     _, writer = write_ranks(tmp_path, "a" * 8, [0, 1], 2, ends=False)
     writer.append([replace(record(1, [31]), facts=LEAKING)])
-    result = Analysis(Settings(str(tmp_path), "a" * 8, "job", 300)).finish(137).to_json()
+    result = JobAnalysis(Settings(str(tmp_path), "a" * 8, "job", 300)).finish(137).to_json()
     assert [worker["memory"] and worker["memory"]["process"] for worker in result["workers"]] == [None, 5000]

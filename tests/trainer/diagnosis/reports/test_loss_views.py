@@ -14,8 +14,8 @@ from rich.console import Console
 from paceline.cli import report_command, top, web
 from paceline.diagnosis.analysis import loss_metrics, step_log
 from paceline.diagnosis.analysis.step_log import StepLog
-from paceline.diagnosis.observe.analysis import Analysis
-from paceline.diagnosis.observe.rank_logs import LogName, LogWriter, Record
+from paceline.diagnosis.observe.analysis import JobAnalysis
+from paceline.diagnosis.observe.rank_logs import LogEntry, LogName, LogWriter
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.records.reported_step import OptimizerStep
 from paceline.diagnosis.reports import loss_curves, steps_csv
@@ -169,11 +169,11 @@ def test_local_live_page_continues_across_restarts_and_marks_them(tmp_path, monk
 
 def test_observed_job_shows_its_losses_across_restarts_in_every_view(tmp_path, monkeypatch):
     monkeypatch.setattr(step_log, "RECENT_BYTES", 500)
-    analysis = Analysis(Settings(str(tmp_path), OBSERVER, "job", 300, metrics_port=1))  # Only `main` would listen.
+    analysis = JobAnalysis(Settings(str(tmp_path), OBSERVER, "job", 300, metrics_port=1))  # Only `main` would listen.
     for attempt, loss in enumerate((9.0, 0.5)):
         for rank in range(2):
             rows = gan_steps(30, since=40 * attempt, loss=loss + rank)
-            LogWriter(tmp_path, attempt, LogName(rank, 2, OBSERVER)).append([Record(rows), Record(is_last=True)])
+            LogWriter(tmp_path, attempt, LogName(rank, 2, OBSERVER)).append([LogEntry(rows), LogEntry(is_last=True)])
         analysis.poll(100.0 * attempt)
     live = web._render(ObservedRun.of(tmp_path)).text
     exported = generate_latest(analysis.metrics).decode()
@@ -198,7 +198,7 @@ def test_observed_job_shows_its_losses_across_restarts_in_every_view(tmp_path, m
 def test_command_job_keeps_its_curve_and_gives_the_operator_its_loss():
     job = MeasuredJob(launch_of(command_manifest(["torchrun"])), metrics.of_server("test", 0, Level.AGGREGATED))
     for start, loss in enumerate((9.0, 8.0, 0.5)):
-        job.add(0, RankRecord(Group(start + 1, 1), 0, Record(gan_steps(10, since=20 * start, loss=loss))))
+        job.add(0, RankRecord(Group(start + 1, 1), 0, LogEntry(gan_steps(10, since=20 * start, loss=loss))))
     assert (highest(job.losses()), job.losses().restarts) == (9, (10, 20))
     status = Status.from_json(job.status(is_finished=False).to_json())
     assert TrainingProgress.from_status(status, BEGAN).loss == 0.5

@@ -4,7 +4,7 @@ import pytest
 
 from paceline.base.manifest.scripts import program_of
 from paceline.cli import report_command, web
-from paceline.diagnosis.observe.analysis import Analysis
+from paceline.diagnosis.observe.analysis import JobAnalysis
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.reports.sources.run_folders import ObservedRun
 from tests.support.observed_jobs import write_ranks
@@ -18,7 +18,7 @@ OF_SEVERAL_WORKERS = ("Stragglers", "Gradient latency", "arrived last", "faster 
 def pages(folder, size, program=""):
     """Return the text of the live page and of the report."""
     write_ranks(folder, OBSERVER, range(size), size)
-    analysis = Analysis(Settings(str(folder), OBSERVER, "job", 300, program=program))
+    analysis = JobAnalysis(Settings(str(folder), OBSERVER, "job", 300, program=program))
     analysis.poll(0.0)
     live = web._render(ObservedRun.of(folder)).text
     analysis.finish(0)

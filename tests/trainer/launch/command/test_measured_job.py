@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline.diagnosis.observe.ends import CommandEnd
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.telemetry import metrics
 from paceline.launch.command.measured_job import MeasuredJob
 from paceline.launch.command.messages import Group, RankRecord
@@ -34,7 +34,7 @@ def train(job, pod, number, ranks, size, steps):
 
 def end(job, pod, number, ranks, size, how=None):
     for rank in ranks:
-        job.add(pod, RankRecord(Group(number, size), rank, Record(is_last=True, end=how)))
+        job.add(pod, RankRecord(Group(number, size), rank, LogEntry(is_last=True, end=how)))
 
 
 def shown(job):

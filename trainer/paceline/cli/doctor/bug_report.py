@@ -12,7 +12,7 @@ from textwrap import indent
 
 import paceline
 from paceline.base.files import private_writing
-from paceline.doctor.findings import Finding, table
+from paceline.doctor.findings import CheckRow, table
 from paceline_core.errors import SpecError
 from paceline_core.manifest.secret_values import HIDDEN, has_secret_form, has_secret_name, hidden_in, looks_secret
 
@@ -28,7 +28,7 @@ def check_writable(path: Path) -> None:
         raise SpecError([f"--report {path}: cannot be written; name a file in a writable folder"])
 
 
-def write(path: Path, findings: Sequence[Finding], logs: Mapping[str, Path], environment: Mapping[str, str]) -> None:
+def write(path: Path, findings: Sequence[CheckRow], logs: Mapping[str, Path], environment: Mapping[str, str]) -> None:
     """Write the report. `logs` holds the log folder of each failed run, by its check. Raises SpecError."""
     # Secrets are hidden before any text is cut, because a part of one would not be recognized.
     rows = [replace(finding, detail=_without_secrets(finding.detail, environment)) for finding in findings]

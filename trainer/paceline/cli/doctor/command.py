@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paceline.base.terminal import standard_streams
 from paceline.cli.doctor import bug_report, local_runs
-from paceline.doctor.findings import Finding, Result, table, verdict
+from paceline.doctor.findings import CheckRow, Grade, table, verdict
 from paceline.launch import startup
 from paceline.launch.local.run_processes import gpus
 from paceline_core.errors import SpecError
@@ -25,20 +25,20 @@ class Examination:
     """The findings of one `paceline doctor`."""
 
     def __init__(self) -> None:
-        self.findings: list[Finding] = []
+        self.findings: list[CheckRow] = []
         self.logs: dict[str, Path] = {}  # The log folder of each failed run, by its check.
         self._start = time.monotonic()
 
     @property
     def failures(self) -> int:
         """Return the number of checks that have failed."""
-        return sum(finding.result is Result.FAILED for finding in self.findings)
+        return sum(finding.result is Grade.FAILED for finding in self.findings)
 
     def show(self, text: str) -> None:
         """Show a line of progress on standard error, so that standard output holds only the table."""
         standard_streams.say(f"[{time.monotonic() - self._start:3.0f} s] {text}")
 
-    def add(self, finding: Finding) -> None:
+    def add(self, finding: CheckRow) -> None:
         """Record a finding."""
         self.findings.append(finding)
         self.show(f"  {finding.check}: {finding.result}")
@@ -49,7 +49,7 @@ class Examination:
         for number, training in enumerate(local_runs.TRAININGS, start=1):
             self.show(f"{number} of {len(local_runs.TRAININGS)}: {training.name}, training on {workers} workers")
             if has_ring_failed and training.mode.ring:  # It would wait for the same timeout.
-                self.add(Finding(training.name, Result.WARNING, f"not tested, because {local_runs.RING.name} failed"))
+                self.add(CheckRow(training.name, Grade.WARNING, f"not tested, because {local_runs.RING.name} failed"))
                 continue
             is_first = training is local_runs.RING
             folder = local_runs.check(training, workers, checks_machine and is_first, self.add)
@@ -114,7 +114,7 @@ def doctor(workers: int | None, report: Path | None = None) -> int:
         else:
             examination.check_cluster(launch)
     except KeyboardInterrupt:
-        examination.add(Finding("doctor", Result.WARNING, "interrupted before all checks were made"))
+        examination.add(CheckRow("doctor", Grade.WARNING, "interrupted before all checks were made"))
         raise
     finally:
         print(f"\n{table(examination.findings)}\n", flush=True)

@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from paceline.base import manifest
-from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, Finding, Result, verdict
+from paceline.doctor.findings import CAPTURE, COMPILED, DDP, FSDP2, RESUMING, CheckRow, Grade, verdict
 from paceline.launch.local.display import Display
 from paceline.launch.local.preflight import Request
 from paceline.launch.local.run import run
@@ -53,7 +53,7 @@ TRAININGS = (
 class Collector(Display):
     """A display that collects the findings in a run's output, and records the run's error and straggler."""
 
-    def __init__(self, found: Callable[[Finding], None]) -> None:
+    def __init__(self, found: Callable[[CheckRow], None]) -> None:
         self._found = found
         self.straggler: Verdict | None = None
         self.error = ""
@@ -61,7 +61,7 @@ class Collector(Display):
     def line(self, name: str, line: str) -> None:
         """Call the `found` callback if this line of output contains a finding."""
         del name
-        if (finding := Finding.from_line(line)) is not None:
+        if (finding := CheckRow.from_line(line)) is not None:
             self._found(finding)
 
     def failure(self, failure: Failure) -> None:
@@ -73,7 +73,7 @@ class Collector(Display):
         self.straggler = result.verdict
 
 
-def check(training: Training, workers: int, checks_machine: bool, found: Callable[[Finding], None]) -> Path | None:
+def check(training: Training, workers: int, checks_machine: bool, found: Callable[[CheckRow], None]) -> Path | None:
     """Run one test training, and pass its findings to `found`. Raises KeyboardInterrupt.
 
     Return the run folder if the run failed. Otherwise remove the folder and return None.
@@ -90,15 +90,15 @@ def check(training: Training, workers: int, checks_machine: bool, found: Callabl
             raise KeyboardInterrupt
         if code:
             # A machine that cannot compile or capture still trains the scripts that do neither.
-            result = Result.WARNING if training.trial in (COMPILED, CAPTURE) else Result.FAILED
-            found(Finding(f"{training.name} run", result, collector.error))
+            result = Grade.WARNING if training.trial in (COMPILED, CAPTURE) else Grade.FAILED
+            found(CheckRow(f"{training.name} run", result, collector.error))
             return folder.rename(tempfile.mkdtemp(prefix="paceline-doctor-"))
     if is_slowed:
         found(check_straggler(training.name, collector.straggler))
     return None
 
 
-def check_straggler(mode: str, named: Verdict | None) -> Finding:
+def check_straggler(mode: str, named: Verdict | None) -> CheckRow:
     """Return a finding that says whether the run identified the deliberately slowed worker as its straggler."""
     name = f"{mode} straggler"
     if named is None or named.worker != SLOWED:

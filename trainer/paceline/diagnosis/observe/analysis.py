@@ -45,7 +45,7 @@ NO_RANK = (
 )
 
 
-class Analysis:
+class JobAnalysis:
     """The analysis of one observer's job, which follows it from attempt to attempt."""
 
     def __init__(self, settings: Settings) -> None:
@@ -224,7 +224,7 @@ def main() -> None:
     """Analyze until the command has ended."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # A scheduler may send them to all of a job's processes.
     settings = Settings.from_environment(os.environ)
-    analysis = Analysis(settings)
+    analysis = JobAnalysis(settings)
     if settings.metrics_port is not None:
         try:
             http_pages.serve(f"[::]:{settings.metrics_port}", analysis.metrics, {})
@@ -241,7 +241,7 @@ def main() -> None:
         say(f"the analysis has failed, which does not affect the job: {error!r}")
 
 
-def _follow(analysis: Analysis) -> None:
+def _follow(analysis: JobAnalysis) -> None:
     """Poll until the exit code arrives. An OSError is retried, because a shared file system may recover."""
     pause = 0.0
     errors = set[int | None]()

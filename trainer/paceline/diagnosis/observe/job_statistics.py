@@ -29,7 +29,7 @@ from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.observe import outcome
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.outcome import Conclusion
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.reports.loss_curves import LossCurves
 from paceline.diagnosis.reports.step_history import StepHistory
 from paceline.diagnosis.stalls.idle_report import IdleReport
@@ -111,7 +111,7 @@ class JobStatistics:
         self.left_out = self._missing | {rank for rank, at in self._heard.items() if latest - at > SILENT_SECONDS}
         self.metrics.set(metrics.CONNECTED, len(self._heard.keys() - self.left_out))
 
-    def add(self, rank: int, record: Record, now: float) -> list[WorkerReport]:
+    def add(self, rank: int, record: LogEntry, now: float) -> list[WorkerReport]:
         """Add a rank's record, as `log_reader` returns it. Return the reports that `measured` has counted."""
         self._heard[rank] = now
         # The exception that ends a wait looks like progress at first.

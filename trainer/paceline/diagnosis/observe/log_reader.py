@@ -10,11 +10,11 @@ from paceline.base.files import bounded_reading
 from paceline.base.transport.messages import decode_number
 from paceline.diagnosis.analysis.received_facts import received_facts
 from paceline.diagnosis.observe import rank_logs
-from paceline.diagnosis.observe.rank_logs import LogName, Record
+from paceline.diagnosis.observe.rank_logs import LogEntry, LogName
 from paceline_core.errors import ProtocolError, SpecError
 
 READ_BYTES = 32 << 10  # From one log at a time, so that no rank gets far ahead of the others in the analysis.
-DECODER = msgspec.json.Decoder(Record, dec_hook=decode_number)
+DECODER = msgspec.json.Decoder(LogEntry, dec_hook=decode_number)
 
 
 class LogReader:
@@ -34,7 +34,7 @@ class LogReader:
         """Return the path of the current segment."""
         return self._attempt / self.name.segment(self._segment)
 
-    def read(self, oldest: int) -> list[Record]:
+    def read(self, oldest: int) -> list[LogEntry]:
         """Return the next records. `oldest` is the oldest remaining segment. Raises SpecError or OSError."""
         if self._offset >= rank_logs.SEGMENT_BYTES or self._segment < oldest:
             self.has_skipped |= self._offset < rank_logs.SEGMENT_BYTES or self._segment + 1 < oldest
@@ -60,7 +60,7 @@ class LogReader:
             raise SpecError([f"{self.path}: is damaged, or is not a log of this Paceline version ({error})"]) from None
 
 
-def checked(record: Record) -> Record:
+def checked(record: LogEntry) -> LogEntry:
     """Return a decoded record of any release in the current format, with printable texts. Raises ProtocolError."""
     steps = [step.sanitized() for step in record.steps]
     return replace(record, steps=steps, facts=received_facts(record.facts, record.worker), worker=None)

@@ -26,7 +26,7 @@ from paceline.base.terminal import script_warnings
 from paceline.diagnosis._torch import collective_waits, thread_stacks
 from paceline.diagnosis.observe import exception_notes, rank_logs
 from paceline.diagnosis.observe.collective_notes import CollectiveNote
-from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, DumpTarget, LogName, LogWriter, Record
+from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, DumpTarget, LogEntry, LogName, LogWriter
 from paceline.diagnosis.observe.settings import VARIABLE, Settings
 from paceline.diagnosis.observe.start_watch import StartWatch
 from paceline.diagnosis.probe import failure, forward_calls
@@ -247,7 +247,7 @@ class ObservedRank:
             self._probe.progress.wake.clear()
             is_last = self._is_ending.is_set()
 
-    def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[Record]:
+    def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[LogEntry]:
         may_get_loss = self._reporter.knows_loss or self._steps <= 1  # The script reports it after the step.
         steps, _ = self._reporter.take(everything=is_last or not may_get_loss)
         facts, sampled = self._reporter.take_details(is_last)
@@ -260,17 +260,17 @@ class ObservedRank:
         stacks = own_stacks.select(thread_stacks.of_all_threads(), thread) if self._settings.is_private else None
         software, gpu = (self._software, self._gpu) if facts else (None, None)
         process = DumpTarget(os.getpid(), threading.get_native_id(), thread) if self._can_dump else None
-        record = Record(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
+        record = LogEntry(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
         yield replace(record, is_blocked=watch.is_blocked)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
-            yield Record(steps[first : first + RECORD_STEPS])
+            yield LogEntry(steps[first : first + RECORD_STEPS])
         if is_last:
             end = self._failure
             if end is not None and end.is_victim:
                 end = replace(end, traffic=read_traffic())
             elif end is None and (calls := forward_calls.of_process().read()):  # The others may wait for this rank.
                 end = ProcessEnd(0, traffic=Traffic({}, forward_calls=calls))
-            yield Record(is_last=True, end=end)
+            yield LogEntry(is_last=True, end=end)
 
     def _end(self, writer: threading.Thread, exits: Exits) -> None:
         error = getattr(sys, "last_value", None) or exits.failed()

@@ -42,7 +42,7 @@ class DumpTarget(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Record:
+class LogEntry:
     """One line of a rank's log. Even an empty record shows that the rank is alive."""
 
     steps: list[ReportedStep] = field(default_factory=list)
@@ -152,7 +152,7 @@ class LogWriter:
                 break
         (self._folder / name.segment(0)).touch(private_writing.FILE, exist_ok=False)
 
-    def append(self, records: Iterable[Record]) -> None:
+    def append(self, records: Iterable[LogEntry]) -> None:
         """Append records. After an error, the next call first writes the records that are left over."""
         self._flush()
         self._unwritten.extend(map(json_line, records))

@@ -1,7 +1,7 @@
 """Export the metrics of ranks from their logs, on the machine that runs them."""
 
 from paceline.base.terminal.text import printable
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline.version import __version__
@@ -17,7 +17,7 @@ class RankMetrics:
         self._training = training
         self._of_rank: dict[int, Instruments] = {}
 
-    def add(self, rank: int, record: Record) -> None:
+    def add(self, rank: int, record: LogEntry) -> None:
         """Count one record of a rank."""
         if rank not in self._of_rank:
             self._of_rank[rank] = self.instruments.labeled(self._training, str(rank))

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.diagnosis.observe import exception_notes, rank_logs
-from paceline.diagnosis.observe.rank_logs import DumpTarget, Record
+from paceline.diagnosis.observe.rank_logs import DumpTarget, LogEntry
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.stalls import own_stacks, working_threads
 from paceline.diagnosis.stalls.activity import WorkDetector
@@ -50,7 +50,7 @@ class FrozenRanks:
         """Return the ranks that are silent but may well be working."""
         return [rank for rank, each in self._ranks.items() if each.is_unseen]
 
-    def add(self, rank: int, record: Record, now: float) -> None:
+    def add(self, rank: int, record: LogEntry, now: float) -> None:
         """Note that a rank has written a record, which shows that it is not frozen."""
         if record.is_last:
             self._ranks.pop(rank, None)

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from paceline.base.transport.messages import Message
 from paceline.diagnosis.observe.ends import CommandEnd
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.observe.start_files import StartRecord
 from paceline_core.bounds import Count
 from paceline_core.failures.states import Explanation
@@ -27,7 +27,7 @@ class RankRecord(Message, frozen=True):
 
     group: Group
     rank: Count
-    record: Record
+    record: LogEntry
 
 
 class RanksMessage(Message, frozen=True):

@@ -31,7 +31,7 @@ from paceline.base.transport.frames import FrameKind
 from paceline.diagnosis.observe.analysis import EARLY_PERIOD, EARLY_SECONDS, PERIOD
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_start import StartFiles
-from paceline.diagnosis.observe.rank_logs import Record
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.observe.rank_metrics import RankMetrics
 from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import StartRecord
@@ -145,7 +145,7 @@ class Relay:
             self._report_problem(f"some measurements are lost, which does not affect the command: {error}")
         if self._frozen is not None and self._group is not None:
             for rank, report in self._frozen.reports(time.monotonic()).items():
-                self._unsent.append(RanksMessage(RankRecord(self._group, rank, Record(idle=report))))
+                self._unsent.append(RanksMessage(RankRecord(self._group, rank, LogEntry(idle=report))))
             if unseen := self._frozen.unseen:  # Each record of the pod's other ranks clears the problem.
                 self._unsent.append(RanksMessage(problem=UNSEEN.format(rank=unseen[0])))
         records = self._start_files.read(time.monotonic())

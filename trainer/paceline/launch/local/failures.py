@@ -9,14 +9,14 @@ from paceline.launch.local.replica import Replica
 from paceline_core import versions
 from paceline_core.failures.conclusion import failure_of
 from paceline_core.failures.explanation import with_untested_torch
-from paceline_core.failures.policy import Verdict
+from paceline_core.failures.policy import FailureVerdict
 from paceline_core.failures.states import Explanation, FailureCause
 from paceline_core.result import Failure
 from paceline_core.status import Status
 
 
 def explained(
-    verdict: Verdict,
+    verdict: FailureVerdict,
     replicas: Sequence[Replica],
     status: Status,
     runs_command: bool = False,

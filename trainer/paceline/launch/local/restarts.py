@@ -32,7 +32,7 @@ from paceline.training.checkpoint.storage.location import CheckpointLocation, st
 from paceline_core.errors import CheckpointDamaged, PacelineError
 from paceline_core.failures import policy
 from paceline_core.failures.ends import BATCH_NEEDED, CHECKPOINT_SKIPPED, COMMAND_FAILED, End
-from paceline_core.failures.policy import Action, History, Policy, Verdict
+from paceline_core.failures.policy import Action, FailureVerdict, History, Policy
 from paceline_core.failures.states import Explanation, FailureCause
 from paceline_core.failures.symptoms import HUNG
 from paceline_core.lifecycle import recovery
@@ -85,7 +85,7 @@ class RunHistory:
         """Return the time since the start of the run."""
         return time.monotonic() - self.began
 
-    def judge(self, ends: Sequence[End], is_replaceable: Callable[[End], bool] = lambda _: False) -> Verdict:
+    def judge(self, ends: Sequence[End], is_replaceable: Callable[[End], bool] = lambda _: False) -> FailureVerdict:
         """Return the failure policy's verdict on these failures.
 
         The caller records it with `replaced` or `prepare_restart`.
@@ -120,7 +120,7 @@ class RunHistory:
             "failed_saves": self._shortfalls["failed_saves"] + (status.get("checkpoint") or {}).get("failed", 0),
         }
 
-    def replaced(self, verdict: Verdict, status: Mapping[str, Any] | None) -> str:
+    def replaced(self, verdict: FailureVerdict, status: Mapping[str, Any] | None) -> str:
         """Record the replacement of one process, and return a message that describes it."""
         end = verdict.cause
         if not end.is_worker:  # Its successor counts from zero.
@@ -130,7 +130,7 @@ class RunHistory:
         others = "continue" if self._spec.knobs.continues_without_worker or not end.is_worker else "wait for it"
         return f"{end.replica}: {end.text}. It is replaced ({count}); the others {others}"
 
-    def _record(self, verdict: Verdict, restart: Restart) -> str:
+    def _record(self, verdict: FailureVerdict, restart: Restart) -> str:
         """Record a restart, and return a phrase that says how it counts against the limit."""
         self.restarts.append(restart)
         counted = self._before.restarts + verdict.counts
@@ -143,7 +143,7 @@ class RunHistory:
 
     def prepare_restart(
         self,
-        verdict: Verdict,
+        verdict: FailureVerdict,
         found: Explanation | None = None,
         status: Mapping[str, Any] | None = None,
         is_over: Callable[[], bool] = lambda: False,

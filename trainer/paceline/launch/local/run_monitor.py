@@ -35,7 +35,7 @@ from paceline.training.checkpoint.manifest import CheckpointTooNew
 from paceline_core.errors import CheckpointDamaged, SpecError, StoreRefused, StoreUnreachable
 from paceline_core.failures import launcher_hints, stalls
 from paceline_core.failures.ends import End
-from paceline_core.failures.policy import Action, Verdict, rule_of
+from paceline_core.failures.policy import Action, FailureVerdict, rule_of
 from paceline_core.lifecycle import recovery
 from paceline_core.lifecycle.limits import START, Limit, words
 from paceline_core.result import Failure
@@ -84,7 +84,7 @@ class RunMonitor:
         self._polled = 0.0  # When the request for the latest status was sent.
         self._over = threading.Event()
         self._failure: Failure | None = None
-        self._verdict: Verdict | None = None  # None for a failure that the runner itself has detected.
+        self._verdict: FailureVerdict | None = None  # None for a failure that the runner itself has detected.
         self._renewal_error: str | None = None  # The latest certificate renewal error.
         self._display_error = ""  # The latest error from displaying progress.
         self._stopped = StoppedProcesses(self._request.timeouts.stopped)
