@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 from kubernetes.aio import client
 
-from paceline_credentials.rotation import Period, RotationStep, Trusted, next_step
+from paceline_credentials.rotation import RotationStep, Trusted, Validity, next_step
 from paceline_operator.kubernetes_api.certificate_rotation import CertificateRotation
 from paceline_operator.objects import credentials, labels, pods
 from paceline_operator.objects.pods import Subject
@@ -16,7 +16,7 @@ from tests.operator.builders import a_spec, a_subject
 
 DAY = 86400.0
 LIFE = 90 * DAY
-OLD, NEW = Period(0, LIFE), Period(60 * DAY, 150 * DAY)
+OLD, NEW = Validity(0, LIFE), Validity(60 * DAY, 150 * DAY)
 OLD_ALONE, ANNOUNCED, RENEWED = Trusted((OLD,), 0), Trusted((OLD, NEW), 0), Trusted((OLD, NEW), 1)
 SPREAD = 600.0
 
@@ -167,11 +167,11 @@ def test_failed_secret_update_is_retried_and_warns_once() -> None:
         api.broken = False
         assert await scene.at(60.2) == (2, 0), "not before it is time to try again"
         assert await scene.at(60.3) == (2, 1)
-        scene.secret["immutable"] = True
+        scene.secret["metadata"]["ownerReferences"] = []
         for day in (125, 126, 127):
             assert await scene.at(day) == (2, 1)
         (message,) = (m for _, reason, m in api.events if reason == "CertificatesNotRenewed")
-        assert "an earlier operator version created it" in message
+        assert "is missing or has another owner" in message
         assert not any(key in str(api.events) for name, key in scene.secret["data"].items() if "key" in name)
 
     run(test)

@@ -8,7 +8,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.reporting.timestamps import text
 from paceline_operator.decisions import bad_nodes, lost_nodes
 from paceline_operator.inputs import contacts, pod_view
-from paceline_operator.inputs.contacts import CONFIRM_SECONDS, Contacts, Probe
+from paceline_operator.inputs.contacts import CONFIRM_SECONDS, AddressProbe, Contacts
 from paceline_operator.inputs.node_records import EXCLUDED_SECONDS
 from paceline_operator.inputs.persisted_state import TRAINING, PersistedState
 from paceline_operator.inputs.pod_view import Trouble
@@ -48,7 +48,7 @@ class Nodes(Scene):
         """Let the witnesses probe, with failures for this long between the nodes for which `is_cut` is true."""
         node_of = {key: pod.node for pod in self.pods.values() for key in (pod.uid, pod.ip)}
         self.known["probes"] = [
-            Probe(uid, ip, self.now, self.now - seconds if is_cut(node_of[uid], node_of[ip]) else None)
+            AddressProbe(uid, ip, self.now, self.now - seconds if is_cut(node_of[uid], node_of[ip]) else None)
             for uid, ip in self.observed.contacts.to_probe()
         ]
         return self
@@ -112,7 +112,7 @@ HARMLESS = {
     "its own toleration": lambda: Nodes("Command").lose("c").having(tolerating=frozenset({Role.WORKER})),
     "a policy forbids probes": lambda: Nodes("Command").probed(lambda *_: True, 600),
     "a pod that never answered": lambda: Nodes("Command").lose("c").having(was_linked=frozenset()),
-    "an older image, before Kubernetes agrees": lambda: Nodes("Command").unlink("c"),
+    "a pod without a link, before Kubernetes agrees": lambda: Nodes("Command").unlink("c"),
 }
 
 
@@ -123,7 +123,7 @@ def test_training_is_left_alone(name: str) -> None:
     assert (scene.state.failures, decision.kill, decision.delete, decision.stop) == ((), (), (), ())
 
 
-def test_older_image_is_given_up_once_kubernetes_agrees() -> None:
+def test_pod_without_a_link_is_given_up_once_kubernetes_agrees() -> None:
     scene = Nodes("Command").unlink("c").not_ready("c")
     assert names(settle(scene).kill) == ["worker-1"]
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paceline_core.failures.repetition import Repetition
-from paceline_core.lifecycle.in_place import REVISION, Action, Order
+from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.launch import Role
 from paceline_operator import apply
 from paceline_operator.decisions.decide import decide
@@ -17,7 +17,7 @@ from tests.operator.builders import Scene, a_spec, a_subject
 from tests.operator.test_in_place import restarts, stops
 from tests.support.operator_decide import names, settle
 
-STANDBY = {"order": Order(action=Action.STOP, attempt=0), "phase": "Pending", "ready": False, "uid": "standby"}
+STANDBY = {"order": Order(action=OrderAction.STOP, attempt=0), "phase": "Pending", "ready": False, "uid": "standby"}
 
 
 def command_spec():
@@ -26,8 +26,8 @@ def command_spec():
     return raw
 
 
-def command(revision=REVISION):
-    return Scene(command_spec(), joined=True).running().link(revision=revision)
+def command():
+    return Scene(command_spec(), joined=True).running().link()
 
 
 def orders(scene, decision):
@@ -63,11 +63,10 @@ def test_survivor_of_a_drain_is_not_told_that_its_peer_is_gone():
     assert not orders(scene, settle(scene))["worker-0"].has_lost_peer
 
 
-@pytest.mark.parametrize(("revision", "created"), [(REVISION, ((Role.WORKER, 1),)), (0, ())], ids=["current", "older"])
-def test_replacement_is_created_while_survivors_stop_if_it_will_wait(revision, created):
-    scene = command(revision)
+def test_replacement_is_created_while_survivors_stop():
+    scene = command()
     del scene.pods["worker-1"]
-    assert (settle(scene).create, scene.state.attempt) == (created, 0)
+    assert (settle(scene).create, scene.state.attempt) == (((Role.WORKER, 1),), 0)
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Running", "Failed"])
@@ -84,7 +83,7 @@ def test_standby_pod_joins_the_next_attempt_unless_it_has_failed(phase):
         assert (restarts(decision), names(decision)) == (["worker-0"], ["worker-1"])
     else:
         order = orders(scene, decision)["worker-1"]
-        assert (order.action, order.attempt, order.time) == (Action.START, 1, None), "it is timed as a new pod"
+        assert (order.action, order.attempt, order.time) == (OrderAction.START, 1, None), "it is timed as a new pod"
 
 
 @pytest.mark.parametrize(

@@ -12,19 +12,16 @@ from pathlib import Path
 from typing import Any
 
 from paceline_core.lifecycle.injection import Injection
-from paceline_operator.settings import Settings
+from paceline_operator.inputs.observed import DecisionSettings
+from paceline_operator.settings import OperatorConfig
 from tests.operator.api import KEY, Api, Operator, run, running
-from moved_names import find
 
-DecisionSettings = find(
-    "paceline_operator.inputs.observed:DecisionSettings", "paceline_operator.decisions.decision:DecisionSettings"
-)
 INJECT_PACELINE = {"Command": "Auto", "CommandWithCopy": "Always"}
 
 
 async def record(name: str, api: Api, client: Any) -> None:
     decisions = DecisionSettings(runtime=Injection("example/runtime:released"))
-    operator = Operator(client, Settings(decisions=decisions))
+    operator = Operator(client, OperatorConfig(decisions=decisions))
     settings = {"injectPaceline": INJECT_PACELINE[name], "security": {"transport": "Insecure"}}
     api.create(strategy="AllReduce", **settings)["spec"]["workers"]["launcher"] = "Command"
     await running(api, operator)

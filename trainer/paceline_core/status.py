@@ -17,7 +17,7 @@ from paceline_core import modes
 from paceline_core.bounds import MAX_NAMES, MAX_WORKERS, Count, Number, Ranks
 from paceline_core.diagnosis.account import Account
 from paceline_core.diagnosis.advice import Advice
-from paceline_core.diagnosis.attempt_progress import AttemptProgress, Origin
+from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
 from paceline_core.diagnosis.findings import Finding
 from paceline_core.diagnosis.health import HealthWarning, with_reported
 from paceline_core.diagnosis.memory import MemoryStatus
@@ -227,7 +227,7 @@ class Lenient(Struct, kw_only=True):
 class Document(Lenient, kw_only=True):
     """The fields that /status and the final summary share."""
 
-    progress: AttemptProgress | None = None  # From the first step on. Older trainers do not report it.
+    progress: AttemptProgress | None = None  # From the first step on.
     verdict: Verdict | None = None
     goodput: GoodputStatus | None = None
     checkpoint: CheckpointStatus | None = None
@@ -247,7 +247,7 @@ class Document(Lenient, kw_only=True):
     @property
     def has_own_steps(self) -> bool:
         """Return False if the steps count from the start of this attempt, because the script's own are unknown."""
-        return self.progress is None or self.progress.origin != Origin.UNKNOWN
+        return self.progress is None or self.progress.origin != StepOrigin.UNKNOWN
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object."""
@@ -265,7 +265,7 @@ class Status(Document):
     strategy: str = ""
     level: str | None = None
     version: Count = 0
-    applied_updates: Count | None = None  # Older trainers do not report it.
+    applied_updates: Count | None = None  # The run folders of earlier releases lack it.
     skipped_updates: Count = 0
     updates_a_second: float | None = None  # The current rate.
     finished: bool = False

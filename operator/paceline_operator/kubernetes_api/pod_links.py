@@ -24,7 +24,6 @@ from paceline_core.lifecycle.in_place import (
     ORDER,
     PROBE,
     RELEASE,
-    REVISION,
     ProbeResult,
     RecordState,
     Report,
@@ -35,7 +34,7 @@ from paceline_core.story.events import Events
 from paceline_credentials.orders import OrderSigner
 from paceline_operator import clock
 from paceline_operator.decisions.in_place import Received
-from paceline_operator.inputs.contacts import FRESH_SECONDS, ROUND_SECONDS, Probe
+from paceline_operator.inputs.contacts import FRESH_SECONDS, ROUND_SECONDS, AddressProbe
 from paceline_operator.inputs.persisted_state import backoff
 from paceline_operator.inputs.pod_view import Pod
 from paceline_operator.kubernetes_api.cluster import Key
@@ -46,7 +45,7 @@ CONNECTING = 64
 CONNECTING_OF_ONE_NAMESPACE = 32
 ANSWER_SECONDS = 3.0
 LINKING_SECONDS = 5.0  # Decisions wait this long at most for a new link's first report.
-# An entrypoint takes a moment to listen, and an older one never does.
+# An entrypoint takes a moment to listen.
 FIRST_RETRY_SECONDS = 0.25
 LONGEST_RETRY_SECONDS = 60.0
 REPORT_SECONDS = 0.1  # The least time between two reports of one pod. Pods are not trusted.
@@ -66,7 +65,7 @@ class Links:
     reports: Mapping[str, Received] = field(default_factory=dict)  # A report outlives its connection.
     linked: frozenset[str] = frozenset()
     is_linking: bool = False
-    probes: Sequence[Probe] = ()
+    probes: Sequence[AddressProbe] = ()
     record_states: Mapping[str, RecordState] = field(default_factory=dict)
 
 
@@ -84,7 +83,7 @@ class _Link:
     events: Events | None = None  # The last that were sent over the current connection.
     asked: dict[str, float] = field(default_factory=dict)  # When each unanswered probe was requested, by address.
     last_asked: dict[str, float] = field(default_factory=dict)  # The same for answered ones too.
-    probes: dict[str, Probe] = field(default_factory=dict)  # By address.
+    probes: dict[str, AddressProbe] = field(default_factory=dict)  # By address.
 
 
 class PodLinks:
@@ -161,16 +160,15 @@ class PodLinks:
         )
 
     def send_order(self, key: Key, uid: str, order: str) -> None:
-        """Send a pod the order that its annotation already has, if its entrypoint takes orders from the link."""
-        link = self._links.get(key, {}).get(uid)
-        if link is not None and link.received is not None and link.received.report.revision >= REVISION:
+        """Send a pod the order that its annotation already has."""
+        if link := self._links.get(key, {}).get(uid):
             _send(link, ORDER + self._signer.signed(uid.encode(), order.encode()) + b"\n")
 
     def probe(self, key: Key, requests: Sequence[tuple[str, str]]) -> None:
         """Ask pods, by UID, to probe addresses. A probe that is under way or has just ended is not repeated."""
         now = clock.now()
         links = self._links.get(key, {})
-        for each in links.values():  # An older entrypoint never answers.
+        for each in links.values():  # A pod may never answer.
             each.asked = {address: at for address, at in each.asked.items() if abs(now - at) < FRESH_SECONDS}
             each.probes = {address: p for address, p in each.probes.items() if abs(now - p.at) < FRESH_SECONDS}
             each.last_asked = {address: at for address, at in each.last_asked.items() if abs(now - at) < FRESH_SECONDS}
@@ -241,14 +239,8 @@ class PodLinks:
 
 
 def _send_events(link: _Link, events: Events) -> None:
-    """Send events that are new to a pod that takes them. An older entrypoint would break the link."""
-    report = link.received.report if link.received else None
-    if (
-        report
-        and (report.takes_events or report.record is not None)
-        and link.writer is not None
-        and link.events != events
-    ):
+    """Send events that are new to a pod that takes them."""
+    if link.received and link.received.report.takes_events and link.writer is not None and link.events != events:
         link.events = events
         _send(link, EVENTS + msgspec.json.encode(events) + b"\n")
 
@@ -270,7 +262,7 @@ async def _take_probe(link: _Link, line: bytes, on_failure: Callable[[], None]) 
         return True
     before = link.probes.get(result.address)
     since = None if result.answers else (before and before.failing_since) or asked_at
-    link.probes[result.address] = Probe(link.uid, result.address, clock.now(), since)
+    link.probes[result.address] = AddressProbe(link.uid, result.address, clock.now(), since)
     if not result.answers:  # The next probe or the decision follows at once.
         on_failure()
     return True

@@ -50,7 +50,7 @@ POD_FIELDS = ("imagePullSecrets", "serviceAccountName", "tolerations", "nodeSele
 RESOURCES = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "1Gi"}}
 # This opens a new volume, which belongs to root, to the group of the image's user. It changes every file on it.
 NEW_VOLUME = {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}
-# These two programs are sent with the command, so that they also work in an image with an older Paceline.
+# These two programs are sent with the command, so they need no Paceline in the image.
 READ_FILE = 'if [ -e "$1" ]; then head -c 65536 "$1"; fi'
 CHECK_ACCESS = """
 import os, sys, tempfile
@@ -67,10 +67,6 @@ except PermissionError:
 except OSError as error:
     sys.exit(error.strerror)
 """
-
-
-class OldImage(SpecError):
-    """The error for a command that the Paceline in a pod's image does not have."""
 
 
 @dataclass(frozen=True)
@@ -135,7 +131,7 @@ class Storage:
     def stream(self, command: str, path: str = "", *more: str, source: IO[bytes] | None = None) -> Iterator[bytes]:
         """Run a command on a path in the location, and yield its output. Raises SpecError."""
         arguments = [command, f"{self.folder}/{path}".rstrip("/"), *more]
-        with self._explained(command):
+        with self._explained():
             if self.pod is None:
                 yield from volume_files.run(arguments, source or io.BytesIO())
             else:
@@ -205,15 +201,13 @@ class Storage:
         return api.kubectl.stream([*words, "--", *command], source)
 
     @contextmanager
-    def _explained(self, command: str = "") -> Iterator[None]:
+    def _explained(self) -> Iterator[None]:
         try:
             yield
         except (PacelineError, OSError) as error:
             cause = str(error).removeprefix("kubectl: ").replace(self.folder, self.url)
-            # The oldest images take any command for `report`.
-            is_taken_for_report = command not in ("report", "record") and "has no saved report" in cause
-            if NO_COMMAND in cause or is_taken_for_report:
-                raise OldImage([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
+            if NO_COMMAND in cause:
+                raise SpecError([f"{self.url}: the image's Paceline is too old for this; rebuild the image"]) from None
             raise explained(self.url, cause) from None
 
 
@@ -313,13 +307,8 @@ class TemporaryPod:
             self._stack.close()
             self._created = self._stack.enter_context(_running(self._api, self._claim, pod))
             self.python = injection.OWN_PYTHON
-        elif self.python == injection.OWN_PYTHON and injection.NO_OWN_PYTHON.search(error):
-            self.python = injection.PYTHON
-        elif self.python == injection.PYTHON and lacks_python:
-            self.python = injection.FALLBACK_PYTHON
-        else:
-            return False
-        return True
+            return True
+        return False
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""A worker's facts arrive under their names, and those of earlier releases by position."""
+"""A worker's facts arrive under their names, and those in an earlier release's logs by position."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 from paceline.base.transport.messages import parse
 from paceline.diagnosis.analysis.received_facts import received_facts
 from paceline.diagnosis.records.encoding import json_line
-from paceline.training.control.messages import Report
+from paceline.training.control.messages import StepsReport
 from paceline_core.diagnosis.measurements import CpuUse, ScriptSetup, WorkerFacts
 from paceline_core.errors import ProtocolError
 
@@ -15,9 +15,9 @@ FACTS = WorkerFacts("node-1", cpu=CpuUse(8, 2, 4, 0.5, 0.25), script=ScriptSetup
 IN_0_3 = {"node": "node-1", "cpu": [8, 2, 4, 0.5, 0.25], "script": [False, True, False, False, 3, False, 1, 1]}
 
 
-def received(**fields):
-    report = parse({"rows": [], "reported": {}, **fields}, Report)
-    return received_facts(report.facts, report.earlier_facts)
+def received(worker=None, **fields):
+    report = parse({"rows": [], "reported": {}, **fields}, StepsReport)
+    return received_facts(report.facts, worker)
 
 
 def test_facts_are_encoded_by_field_name():

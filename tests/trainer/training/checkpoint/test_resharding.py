@@ -22,7 +22,7 @@ from paceline.training.data.remainder import WHOLE, Uneven
 from paceline.training.data.sampling import batched, share
 from paceline.training.model import state_values
 from paceline.training.recovery.host import ResumeHost
-from paceline.training.recovery.resume import Resume
+from paceline.training.recovery.resume import ResumeState
 from paceline.training.recovery.script_state import ScriptState
 from paceline_core.errors import UsageError
 from tests.support.runs import Outcome, command, environment, manifest, write
@@ -130,7 +130,6 @@ def test_resharding_uses_each_sample_once(tmp_path: Path, mode: str, before: int
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> None:
     """The workers are in different epochs at each checkpoint."""
     script = edited(
@@ -154,7 +153,6 @@ def test_asynchronous_resharding_divides_remaining_samples(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.sweep
 def test_repeated_resharding_uses_each_sample_once(tmp_path: Path) -> None:
     numbers = (2, 3, 1)
     resume, parts = None, []
@@ -181,7 +179,6 @@ paceline.state(steps=steps)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["Synchronous", "AllReduce"])
-@pytest.mark.sweep  # test_resharding_uses_each_sample_once changes the size without kills.
 def test_resharding_with_kills_uses_each_sample_once(tmp_path: Path, mode: str) -> None:
     """One of two workers is killed; after a resume with three, a worker and then a server or another worker."""
     script = edited(
@@ -300,7 +297,7 @@ def test_merge_keeps_positions_of_discarded_datasets() -> None:
         )
 
     sets = Worker(0, 1, {}).sets
-    resume = Resume(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
+    resume = ResumeState(ScriptState(LoopTracker(sets, PhaseClock())), ResumeHost(), lambda *_: None)
     resume.start(merge([state(5, 2), state(6, 1)].__getitem__, 2))
     goals = sets._goals
     assert {number: (place.epoch, place.given) for number, place in goals.items()} == {

@@ -18,7 +18,7 @@ from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable_lines
 from paceline.diagnosis.analysis.job_evidence import JobEvidence
 from paceline.diagnosis.observe import ends, outcome, publisher, rank_logs
-from paceline.diagnosis.observe.attempt import ANALYSIS, LONGEST, Attempt, result_of, say
+from paceline.diagnosis.observe.attempt import ANALYSIS, LONGEST, ObservedAttempt, result_of, say
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.job_start import StartFiles, StartNotes, evidence, of_ranks
 from paceline.diagnosis.observe.settings import SIGNALS, Settings
@@ -45,15 +45,15 @@ NO_RANK = (
 )
 
 
-class Analysis:
+class JobAnalysis:
     """The analysis of one observer's job, which follows it from attempt to attempt."""
 
     def __init__(self, settings: Settings) -> None:
         self.metrics = Instruments((), {}, DETAILED)  # Those of the current attempt are registered in it.
         self._settings = settings
         self._folder = Path(settings.folder)
-        self._attempt: Attempt | None = None
-        self._trained: Attempt | None = None  # The latest earlier attempt that made steps.
+        self._attempt: ObservedAttempt | None = None
+        self._trained: ObservedAttempt | None = None  # The latest earlier attempt that made steps.
         self._earlier_losses = LossCurves()
         self._started = time.time()
         self._chronicle: Chronicle | None = None  # From the first attempt on.
@@ -206,7 +206,7 @@ class Analysis:
             self._chronicle = self._chronicle or Chronicle(number, self._started)
             if self._chronicle.attempt != number:
                 self._chronicle.begin_attempt(number, self._started)
-            self._attempt = Attempt(
+            self._attempt = ObservedAttempt(
                 self._settings,
                 number,
                 own.world_size,
@@ -224,7 +224,7 @@ def main() -> None:
     """Analyze until the command has ended."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # A scheduler may send them to all of a job's processes.
     settings = Settings.from_environment(os.environ)
-    analysis = Analysis(settings)
+    analysis = JobAnalysis(settings)
     if settings.metrics_port is not None:
         try:
             http_pages.serve(f"[::]:{settings.metrics_port}", analysis.metrics, {})
@@ -241,7 +241,7 @@ def main() -> None:
         say(f"the analysis has failed, which does not affect the job: {error!r}")
 
 
-def _follow(analysis: Analysis) -> None:
+def _follow(analysis: JobAnalysis) -> None:
     """Poll until the exit code arrives. An OSError is retried, because a shared file system may recover."""
     pause = 0.0
     errors = set[int | None]()

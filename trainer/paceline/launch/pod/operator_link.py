@@ -19,7 +19,7 @@ from pathlib import Path
 from paceline.base.transport import listening, silent_peers
 from paceline.launch.processes.signals import start_without_signals
 from paceline_core.lifecycle import in_place
-from paceline_core.lifecycle.in_place import Action, Exit, Order, ProbeResult, RecordState, Report
+from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, ProbeResult, RecordState, Report
 from paceline_core.lifecycle.launch import PREFIX
 from paceline_core.lifecycle.timeouts import Timeouts
 
@@ -37,8 +37,8 @@ OnEvents = Callable[[bytes], None]
 class OperatorLink:
     """One pod's orders and links. The main thread calls the methods, and a thread of its own serves the connections.
 
-    The entrypoint waits for a restart only if an operator has connected. Under an older operator, or one that cannot
-    reach the pod, it therefore exits with its processes. So does a pod without the `folder` of the orders.
+    The entrypoint waits for a restart only if an operator has connected. If none can reach the pod, it therefore
+    exits with its processes. So does a pod without the `folder` of the orders.
 
     `on_events` gets the JSON of the events that the operator sends.
     """
@@ -63,7 +63,7 @@ class OperatorLink:
         self._port = listener.getsockname()[1]  # All pods of a training have the same.
         self._probing = threading.Semaphore(MAX_PROBES)
         self._lock = threading.Lock()  # Guards the rest.
-        self._report = Report(attempt=attempt, takes_events=on_events is not None, revision=in_place.REVISION)
+        self._report = Report(attempt=attempt, takes_events=on_events is not None, revision=1)
         self._reported_at = time.monotonic()
         self._links: list[socket.socket] = []
         self._unlinked_at: float | None = None  # When a link last broke.
@@ -73,13 +73,13 @@ class OperatorLink:
     def order_to_stop(self) -> Order | None:
         """Return the most urgent order to stop the running processes, or None. A signal handler may call this."""
         attempt = self._report.attempt
-        stops = (order for order in self._orders() if order.action is Action.STOP and order.attempt == attempt)
+        stops = (order for order in self._orders() if order.action is OrderAction.STOP and order.attempt == attempt)
         return min(stops, key=lambda order: order.grace, default=None)
 
     def await_first_start(self, is_terminating: Callable[[], bool]) -> Order | None:
         """Return the order that starts the pod's first attempt, or None if a standby pod is not needed after all."""
         if self._folder is None:
-            return Order(action=Action.START, attempt=self._report.attempt)
+            return Order(action=OrderAction.START, attempt=self._report.attempt)
         return self._await_start(self._report.attempt, lambda: not (is_terminating() or self._is_over))
 
     def may_restart(self) -> bool:
@@ -131,7 +131,7 @@ class OperatorLink:
         while may_come():
             self._has_news.clear()
             for order in self._orders():
-                if order.action is Action.START and order.attempt >= first_attempt:
+                if order.action is OrderAction.START and order.attempt >= first_attempt:
                     self._publish(attempt=order.attempt, exit=None, results="", results_details="")
                     return order
             self._has_news.wait(POLL_SECONDS)
@@ -190,7 +190,7 @@ class OperatorLink:
         unread: dict[socket.socket, bytes] = {}  # The unfinished line of each connection, oldest first.
         try:
             while True:
-                for ready in select.select([self._listener, *unread], [], [])[0]:
+                for ready in _readable([self._listener, *unread]):
                     if ready is self._listener:
                         with suppress(ConnectionError):
                             unread[_accepted(self._listener)] = b""
@@ -242,6 +242,23 @@ class OperatorLink:
         connection.close()
 
 
+def _readable(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Wait until some of the sockets can be read, and return those. Unlike select, poll takes any descriptor."""
+    poll = select.poll()
+    for each in sockets:
+        poll.register(each, select.POLLIN)
+    ready = dict(poll.poll())
+    return [each for each in sockets if each.fileno() in ready]
+
+
+def is_operator_too_old(environment: Mapping[str, str]) -> bool:
+    """Return True in a Kubernetes pod whose operator passes no attempt, or no key for its orders."""
+    if environment.get(PREFIX + "TERMINATION_LOG") != "/dev/termination-log":
+        return False
+    order = read_order(Path(environment[in_place.FOLDER])) if in_place.FOLDER in environment else None
+    return PREFIX + "ATTEMPT" not in environment or (order is not None and not order.key)
+
+
 def of_pod(environment: Mapping[str, str], on_events: OnEvents | None = None) -> OperatorLink | None:
     """Return the link of the pod with this environment, or None if it neither restarts in place nor takes events."""
     if in_place.FOLDER not in environment:
@@ -289,7 +306,7 @@ def _accepted(listener: socket.socket) -> socket.socket:
     return connection
 
 
-def _send_line(link: socket.socket, message: in_place.Message) -> None:
+def _send_line(link: socket.socket, message: in_place.LinkMessage) -> None:
     try:
         link.sendall(message.to_text().encode() + b"\n")
     except OSError:
