@@ -33,6 +33,7 @@ PARTS = (
     "cost",
     "observing",
     "keep progress",
+    "resume checks",
     "diagnosis",
     "observed jobs",
     "slow lines",

@@ -134,3 +134,10 @@ class CheckpointDamaged(PacelineError):
 
 class CheckpointSkipped(CheckpointDamaged):
     """A process found damage while it loaded a checkpoint, which the next attempt skips."""
+
+
+class SaveRejected(BaseException):
+    """A save of `runPolicy.keepProgress` did not load exactly, so all processes restart without it.
+
+    A script must not catch it and continue with a partly loaded model, so it is no Exception.
+    """

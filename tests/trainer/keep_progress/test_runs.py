@@ -1,5 +1,6 @@
 """Real scripts on two local pods, of which one is told to stop."""
 
+import json
 import re
 import shlex
 
@@ -28,6 +29,7 @@ def test_stop_of_one_pod_loses_no_step(tmp_path, name):
     assert re.search(r"saved at step \d, and lost no step", job.describe())
     if name == "trainer":  # The first call has ended, and makes no further step from its last checkpoint.
         assert job.steps(call=1) == list(range(1, 13))
+    assert not (job.folder / "run/progress").exists()
     if name == "handler":
         assert (job.folder / "exported").read_text() == "0\n0\n"
 
@@ -47,16 +49,21 @@ def test_script_that_cannot_save_is_warned_of_and_stopped_at_once(tmp_path):
     assert job.output.index("has no SIGTERM handler") < job.output.index("stopping without a save")
 
 
-def test_folder_that_is_not_shared_is_reported_at_the_start_and_nothing_is_kept(tmp_path):
-    own_folder = ["sh", "-c", f'mkdir $PET_NODE_RANK && cd $PET_NODE_RANK && {shlex.join(TORCHRUN)} "$@"', "sh"]
-    job = Job(tmp_path, "with_trainer", own_folder).run()
-    (warning,) = job.result["health"]
-    assert warning["reason"] == "ProgressNotKept"
-    assert "is not the same folder on all ranks" in warning["message"]
-    assert not list(tmp_path.rglob("_paceline"))
-
-
 def test_ranks_that_miss_their_step_are_stopped_with_the_reason(tmp_path):
     job = Job(tmp_path, "with_trainer stop=3 pause=60", launcher=None, grace=8).run(code=INTERRUPTED)
     assert "stopping without a save, because not all ranks have finished their step within 4 s" in job.output
-    assert not list(tmp_path.glob("out/checkpoint-*"))
+    assert not list(tmp_path.rglob("checkpoint-*"))
+
+
+def test_script_without_a_seed_resumes_on_its_own_split(tmp_path):
+    job = Job(tmp_path, "with_trainer unseeded stop=3").run()
+    assert (job.steps(), job.result.get("health", [])) == (list(range(1, 13)), [])
+    first_rank, second_rank = (set((tmp_path / f"drawn-{rank}").read_text().splitlines()) for rank in range(2))
+    assert (len(first_rank), len(second_rank), first_rank == second_rank) == (1, 1, False)
+
+
+def test_save_that_does_not_load_costs_no_restart_and_no_wrong_weight(tmp_path):
+    job = Job(tmp_path / "stopped", "with_trainer forgets stop=3", backoff_limit=1).run()
+    job.assert_same_weights(Job(tmp_path / "control", "with_trainer").run("--stall-timeout=100s"))
+    assert "optimizer 1's step of parameter 0.0 was not restored" in json.dumps(job.result["health"])
+    assert job.steps()[-12:] == list(range(1, 13))

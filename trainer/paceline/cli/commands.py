@@ -299,7 +299,7 @@ def _run(options: argparse.Namespace) -> int:
         is_typed=bool(options.words),
     )
     if kept_run:
-        request = replace(request, run_id=kept_run)
+        request = replace(request, run_id=kept_run, continued=Path(options.resume))
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
         with as_spec_errors(), in_background(on_lost):

@@ -4,10 +4,10 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, unsaved_state
 from paceline.integrations._torch import lightning_loop
-from paceline.integrations._torch.lightning_totals import EpochTotals
 from paceline.integrations.lightning_objects import LightningObjects
 from paceline.integrations.lightning_packages import is_a, pl
 from paceline.integrations.model_changes import ModelChanges

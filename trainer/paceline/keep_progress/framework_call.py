@@ -1,179 +1,298 @@
-"""Keep the checkpoints of one call of a framework's training loop: choose where it resumes, and record its saves."""
+"""Keep the progress of one call of a framework's training loop: choose where it resumes, check that, and save.
+
+An adapter tells this module about each *boundary*, which is a point between two steps at which the framework has
+logged, evaluated and saved all that was due. Every save belongs to a boundary, and a resume returns to exactly that
+point. If the script has written a checkpoint at that step, the save refers to it. Otherwise, before a stop and at the
+end of the call, the framework writes one into Paceline's folder.
+
+If a load or its check fails, the process holds a mixture of states. It then marks the save as rejected and ends with
+`SaveRejected`, so that a new process tries the save before, or begins as the script asks.
+"""
 
 from __future__ import annotations
 
-import hashlib
+import json
 import logging
 import os
-import sys
+import shutil
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
-import torch.distributed as dist
 
 from paceline.base.files import mounts
-from paceline.base.terminal import script_warnings
-from paceline.keep_progress import checkpoints
+from paceline.keep_progress import checkpoint_files, fingerprints, saves
 from paceline.keep_progress._torch import process_group
-from paceline.keep_progress.checkpoints import FoundCheckpoint, SaveRecord
+from paceline.keep_progress.data_position import DataPosition
 from paceline.keep_progress.keeper import Keeper
-from paceline_core import versions
+from paceline.keep_progress.kept_state import KeptState, RankPart, TrainedObjects
+from paceline.keep_progress.script_state import ScriptState
+from paceline.keep_progress.start_plan import UNREADABLE, CallDescription, StartPlan, plan_start
+from paceline_core.errors import SaveRejected
+from paceline_core.failures import symptoms
 
 FINISH_SECONDS = 120.0  # After its own part of a save, rank 0 waits this long for the other ranks.
-VISIBLE_SECONDS = 5.0  # A network file system may take a moment to show a new file.
-UNKNOWN_VERSION = "it has {library} {version}, and only {oldest} to {newest} are known to work; install one of those"
+VISIBLE_SECONDS = 65.0  # NFS may remember for 60 s that a file does not exist; see `acdirmax` in nfs(5).
 OTHER_SIZE = (
-    "its {framework} has {own} of the job's {size} ranks, so they may train separate models; on a machine without a "
-    "GPU, Trainer needs use_cpu=True to train together"
+    "its Trainer has {own} of the job's {size} ranks, so they may train separate models; on a machine without a GPU, "
+    "Trainer needs use_cpu=True to train together"
 )
-UNUSABLE = "{folder} cannot be used: {error}"
 NOT_SHARED = "{folder} is not the same folder on all ranks; save to a volume that all workers mount"
 ON_POD_DISK = (
     "runPolicy.keepProgress saves to {folder}, which is on the pod's own disk, so a drain or a suspension loses the "
     "checkpoint; save to a persistent volume"
 )
-OTHER_CALL = (
-    "%s was saved by another call of the training loop, or with other arguments or settings, so this call does not "
-    "resume from it"
+RANDOM_WORKERS = (
+    "its DataLoader has persistent workers that draw random numbers, whose state cannot be saved after the first "
+    "epoch; set persistent_workers to False"
 )
-SET_ASIDE = "%s is incomplete, so it was renamed to %s, and no restart resumes from it"
-NOT_RECORDED = "%s is not recorded as complete, so no restart resumes from it: %s"
+UNFINISHED = "no restart resumes from step {step}, because not all ranks have finished their part of its save"
+DELETES = "it deletes {file} from its checkpoints, so a crash loses the steps since the last stop"
 log = logging.getLogger("paceline")
 
 
-class Plan(NamedTuple):
-    """Rank 0's decision at the start of a call."""
+class Adapter(Protocol):
+    """The part of a framework's adapter that a save needs."""
 
-    problem: str = ""  # Why nothing is kept.
-    token: str = ""  # The name of a file that shows whether the folder is shared. It also identifies this call.
-    newest: FoundCheckpoint | None = None
-    set_aside: tuple[Path, ...] = ()  # By their former paths.
+    def write_checkpoint(self, folder: Path) -> Path:
+        """Have the framework save into a folder, without a rotation, an upload or a callback. Return its checkpoint."""
+
+    def loop_state(self) -> dict[str, Any]:
+        """Return the position of the framework's loop and its totals, as plain values."""
+
+    def loaded_names(self, checkpoint: Path) -> Collection[str] | None:
+        """Return the names of the tensors that the framework would load from a checkpoint, or None for all."""
+
+    def later_checkpoints(self) -> Sequence[str]:
+        """Return the script's checkpoints that the framework may yet load, such as the best one."""
+
+    def delete_old_checkpoints(self) -> None:
+        """Delete the script's checkpoints that the framework would have deleted at its last saves."""
 
 
-def unknown_version(library: str, version: str) -> str:
-    """Return why a framework's version rules out keeping progress, or "" if it is known to work."""
-    if versions.is_too_old(version, library) or versions.is_newer_than_tested(version, library):
-        oldest, newest = versions.KNOWN_GOOD[library]
-        return UNKNOWN_VERSION.format(library=library, version=version, oldest=oldest, newest=newest)
-    return ""
+class ScriptCheckpoint(NamedTuple):
+    """A checkpoint that the script has written since the last boundary, with its files and weights at that time."""
+
+    step: int
+    path: Path
+    files: Sequence[str]
+    weights: Mapping[str, str]
 
 
 class FrameworkCall:
-    """One call of train() or fit() on one rank. All ranks call its methods in the same order.
+    """One call of train() or fit() on one rank. All ranks call its methods in the same order."""
 
-    New checkpoints go to the first of `folders`. `settings` are those that tell this call from the script's others.
-    """
-
-    def __init__(self, keeper: Keeper, folders: Sequence[Path], device: torch.device, settings: object) -> None:
-        self.newest: FoundCheckpoint | None = None
-        self.set_aside: Sequence[Path] = ()
+    def __init__(self, keeper: Keeper, device: torch.device) -> None:
+        self.data = DataPosition()
+        self.plan = StartPlan()
+        self.part: RankPart | None = None  # Of the save from which this call resumes, until it is restored.
+        self.state: KeptState | None = None  # It exists after `set_up`, unless the script's objects are unreadable.
         self._keeper = keeper
-        self._folders = folders
         self._device = device
         self._group = process_group.current()
-        self._run = keeper.settings.run_id
-        self._start = f"{keeper.settings.attempt_id}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
-        program = os.path.basename(sys.argv[0]), sys.argv[1:]
-        self._call = hashlib.sha256(repr((program, keeper.calls, settings)).encode()).hexdigest()[:16]
-        self._token = ""
+        self._first_weights: dict[str, str] = {}
+        self._unreadable = ""
         self._saves = 0
+        self._boundaries = 0
+        self._pending: ScriptCheckpoint | None = None
 
     @property
-    def is_first_rank(self) -> bool:
-        """Return True on rank 0."""
-        return self._group.rank == 0
+    def checkpoint(self) -> str | None:
+        """Return the checkpoint that the framework must load, or None if the call begins as the script asks."""
+        return self.plan.checkpoint or None
 
-    def begin(self, framework: str, ranks: int) -> bool:
-        """Set `newest`, and start waiting for a stop. Return False, with a warning, if nothing can be kept."""
+    def begin(self, ranks: int, model: torch.nn.Module, describe: Callable[[], CallDescription]) -> bool:
+        """Choose where to resume, and await a stop. Return False, with a warning, if nothing can be kept."""
         if ranks != self._group.size:
-            self._keeper.cannot_keep(OTHER_SIZE.format(framework=framework, own=ranks, size=self._group.size))
+            self._keeper.cannot_keep(OTHER_SIZE.format(own=ranks, size=self._group.size))
             return False
-        plans = [self._plan() if self.is_first_rank else Plan()]
-        if self._group.size > 1:
-            dist.broadcast_object_list(plans)
-        plan = plans[0]
-        if problem := plan.problem or self._check_shared(plan.token):
+        own = plan_start(self._keeper.settings, self._keeper.calls, describe) if self._group.rank == 0 else None
+        self.plan = StartPlan(*json.loads(process_group.from_first_rank(json.dumps(own))))
+        if problem := self.plan.problem or self._check_shared():
             self._keeper.cannot_keep(problem)
+            self.plan = StartPlan()
             return False
-        self._token = plan.token
-        self.newest = plan.newest
-        self.set_aside = plan.set_aside
-        if self.is_first_rank and self._is_on_pod_disk():
-            self._keeper.warn(ON_POD_DISK.format(folder=self._folders[0]))
-        if self.is_first_rank and self.newest is not None:
-            log.warning("paceline: resuming at step %d, from %s", self.newest.record.step, self.newest.path)
-        self._keeper.begin_agreement(self._group, self._device)
+        with self._unless_unreadable():
+            self._first_weights = fingerprints.of_model(model)
+        if warning := self.plan.warning or self._pod_disk_warning():
+            self._keeper.warn(warning)
+        if self.checkpoint and self._group.rank == 0:
+            log.warning("paceline: resuming at step %d, from %s", self.plan.step, self.checkpoint)
+        if self.plan.save:
+            with self.loading():
+                self.part = RankPart(Path(self.plan.save), self._group.rank, self._device)
+        self._keeper.begin_agreement(self._group, self._device, Path(self.plan.call).parent)
         return True
 
-    def save(self, path: Path, write: Callable[[], object], step: int, is_last: bool, is_resumable: bool) -> bool:
-        """Call `write`, and record the checkpoint. Return False on rank 0 if it is not known to be complete."""
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Reject the save if the block fails while this call resumes from one, unless a fault explains the error."""
+        try:
+            yield
+        except Exception as error:
+            if not self.plan.save or symptoms.of_error(1, type(error).__name__, str(error)).symptom:
+                raise
+            reason = str(error) if type(error) is ValueError else f"{type(error).__name__}: {error}"
+            saves.reject(Path(self.plan.save), reason)
+            raise SaveRejected(f"the save of step {self.plan.step} cannot be resumed exactly: {reason}") from error
+
+    def set_up(self, objects: TrainedObjects, callbacks: Sequence[object], others: Mapping[str, object]) -> None:
+        """Note the script's state, once the framework has set the training up and has told the callbacks."""
+        with self._unless_unreadable():
+            self.state = KeptState(objects, ScriptState(callbacks, others, objects.model), self.data, self._device)
+
+    def replay(self, batches: Iterator[Any]) -> None:
+        """Read the epoch's batches up to the saved position, and check the last one."""
+        assert self.part is not None
+        end = object()
+        while self.data.batches < self.part.data["batches"] and next(batches, end) is not end:
+            pass
+        with self.loading():
+            self.data.end_replay(self.part.data)
+
+    def restore(self) -> None:
+        """Restore the rest of the save and check all of it, once the framework's loop is back at the boundary."""
+        assert self.part is not None
+        with self.loading():
+            if self.state is None:
+                raise ValueError(self._unreadable)
+            self.state.restore(self.part)
+        self.part = None
+
+    def script_saved(self, path: Path | None, step: int) -> None:
+        """Note that the script has just written a checkpoint. `path` is None if no training could resume from it."""
+        if path is None:
+            return
+        self._pending = ScriptCheckpoint(step, path, [], {})
+        if self._group.rank == 0 and self.state is not None:
+            with self._unless_unreadable():
+                weights = fingerprints.of_model(self.state.model)
+                self._pending = ScriptCheckpoint(step, path, checkpoint_files.names_in(path), weights)
+
+    def at_boundary(self, adapter: Adapter, step: int, is_last: bool, has_old_workers: bool) -> None:
+        """Record the script's checkpoint, save, and stop, as far as those are due.
+
+        `has_old_workers` means that the loader's processes are those of an earlier epoch.
+        """
+        pending, self._pending = self._pending, None
+        if self._keeper.is_signaled:  # What the script does about its signal is no part of an undisturbed run.
+            adapter.delete_old_checkpoints()
+            return
+        self._boundaries += 1
+        if self._boundaries == 1 and (early := self._problem()):
+            self._keeper.cannot_keep(early)
+        problem = RANDOM_WORKERS if has_old_workers and self.plan.is_data_random and not is_last else ""
+        save = partial(self._save, adapter, step, is_last, problem)
+        if pending is not None and pending.step == step:
+            save(pending)
+        else:
+            adapter.delete_old_checkpoints()
+        if self._keeper.step_ended():
+            self._keeper.save_and_stop(save, step)
+        elif is_last:  # A later call may overwrite or delete the script's own.
+            save()
+
+    def _save(
+        self, adapter: Adapter, step: int, is_last: bool, problem: str, of_script: ScriptCheckpoint | None = None
+    ) -> Path | None:
+        """Make a save, unless there is a `problem`. On rank 0, return its folder if it counts."""
         self._saves += 1
-        with suppress(OSError):  # The framework then reports the same error.
-            if self.is_first_rank:
-                checkpoints.keep_previous(path, self._run)
-            if self.is_first_rank or not path.is_file():
-                checkpoints.begin(path, self._run)
-        write()
+        folder = Path(self.plan.call, f"{step}-{self.plan.token}-{self._saves:06}")
+        checkpoint = folder
         try:
-            self._finish(path, SaveRecord(self._run, self._start, self._call, step, is_last, is_resumable))
-        except Exception as error:  # The script's own save has succeeded, so it must not fail here.
-            script_warnings.warn(NOT_RECORDED, path, error)
-            return False
-        return True
-
-    def _finish(self, path: Path, record: SaveRecord) -> None:
-        if problem := process_group.check_collectives(self._device):
-            raise RuntimeError(problem)
-        have_finished = self._group.meet(f"{self._token}/{self._saves}", FINISH_SECONDS if self.is_first_rank else 0.0)
-        if self.is_first_rank and not have_finished:
-            raise TimeoutError(f"not all ranks have finished their part within {FINISH_SECONDS:g} s")
-        if self.is_first_rank:
-            checkpoints.commit(path, record)
-
-    def _plan(self) -> Plan:
-        token = f".paceline-{os.urandom(8).hex()}"  # The script's random state must not change.
+            folder.mkdir(exist_ok=True)
+            checkpoint = of_script.path if of_script else adapter.write_checkpoint(folder)
+            problem = problem or self._write_part(adapter, folder, checkpoint, of_script)
+        except Exception as error:  # The training does not depend on this save.
+            problem = f"the save of step {step} has failed: {type(error).__name__}: {error}"
+        if problem:
+            with suppress(OSError):
+                saves.reject(folder, problem)
+        if not self._await_ranks(step):
+            return None
         try:
-            unusable = checkpoints.incomplete(self._folders, self._run)
-            # A checkpoint of this very start belongs to an earlier call or program, however alike that may be.
-            earlier = [
-                each for each in checkpoints.complete(self._folders, self._run) if each.record.start != self._start
-            ]
-            newest = None
-            for found in (each for each in earlier if each.record.call == self._call):
-                if checkpoints.is_intact(found):
-                    newest = found
-                    break
-                unusable.append(found.path)
-            for path in unusable:
-                script_warnings.warn(SET_ASIDE, path, checkpoints.set_aside(path, self._run).name)
-            if newest is None and (others := [each.path for each in earlier if each.record.call != self._call]):
-                log.warning(f"paceline: {OTHER_CALL}", others[0])
-            self._folders[0].mkdir(parents=True, exist_ok=True)
-            (self._folders[0] / token).touch()
-        except OSError as error:
-            return Plan(UNUSABLE.format(folder=self._folders[0], error=error))
-        return Plan("", token, newest, tuple(unusable))
+            if problem := problem or saves.rejection(folder) or _deleted_file(of_script):
+                raise ValueError(problem)
+            saves.commit(folder, step, is_last, checkpoint, adapter.later_checkpoints())
+        except (OSError, ValueError) as error:
+            shutil.rmtree(folder, ignore_errors=True)
+            self._keeper.cannot_keep(str(error))
+            return None
+        finally:
+            adapter.delete_old_checkpoints()
+        return folder
 
-    def _check_shared(self, token: str) -> str:
-        """Return a problem unless all ranks see the file that rank 0 has created."""
-        file = self._folders[0] / token
+    def _write_part(self, adapter: Adapter, folder: Path, checkpoint: Path, of_script: ScriptCheckpoint | None) -> str:
+        """Write this rank's part. Return why a restart could not use it, or ""."""
+        if problem := process_group.check_collectives(self._device) or self._problem():
+            return problem
+        assert self.state is not None
+        model = self.state.model
+        now = fingerprints.of_model(model)
+        loaded = adapter.loaded_names(checkpoint) if self._group.rank == 0 else None
+        named = model.named_parameters(remove_duplicate=False)
+        saved = {id(each) for name, each in named if loaded is None or name in loaded}
+        left_out = [
+            name
+            for name, each in fingerprints.model_tensors(model).items()
+            if (id(each) not in saved and (each.requires_grad or now[name] != self._first_weights.get(name)))
+            or (of_script and of_script.weights.get(name, now[name]) != now[name])
+        ]
+        self.state.write(saves.part_of(folder, self._group.rank), adapter.loop_state(), now, left_out)
+        return ""
+
+    def _problem(self) -> str:
+        """Return why a restart could not restore this rank's state as it is now, or ""."""
+        if self.state is not None and not self._unreadable:
+            with self._unless_unreadable():
+                return self.state.script.problem()
+        return self._unreadable
+
+    @contextmanager
+    def _unless_unreadable(self) -> Iterator[None]:
+        """Keep an error in reading the script's objects, which may be of any kind, from ending the training."""
+        try:
+            yield
+        except Exception as error:
+            self._unreadable = UNREADABLE.format(error=error)
+
+    def _await_ranks(self, step: int) -> bool:
+        """Return True on rank 0 once all ranks have written their parts. The other ranks do not wait."""
+        is_first = self._group.rank == 0
+        with suppress(Exception):  # Each kind of store has errors of its own.
+            if self._group.meet(f"{self.plan.token}/{self._saves}", FINISH_SECONDS if is_first else 0.0):
+                return is_first
+        if is_first:
+            self._keeper.warn(UNFINISHED.format(step=step))
+        return False
+
+    def _check_shared(self) -> str:
+        """Return a problem unless all ranks see the call's folder as rank 0 has left it."""
+        file = Path(self.plan.call, f"began-{self._keeper.settings.start}")
         deadline = time.monotonic() + VISIBLE_SECONDS
         while not os.path.exists(file) and time.monotonic() < deadline:
             time.sleep(0.1)
-        seen = [os.path.exists(file)] * self._group.size
-        if self._group.size > 1:
-            dist.all_gather_object(seen, seen[0])
-        if self.is_first_rank:
-            with suppress(OSError):
-                file.unlink()
-        return "" if all(seen) else NOT_SHARED.format(folder=self._folders[0])
+        is_shared = all(process_group.from_all_ranks(os.path.exists(file)))
+        return "" if is_shared else NOT_SHARED.format(folder=Path(self.plan.call).parent)
 
-    def _is_on_pod_disk(self) -> bool:
+    def _pod_disk_warning(self) -> str:
         settings = self._keeper.settings
-        folder = Path(os.path.realpath(self._folders[0]))
-        is_copied = settings.stores_working_directory and Path.cwd() in (folder, *folder.parents)
-        return settings.is_in_pod and not is_copied and mounts.volume_of(folder) is None
+        folder = Path(self.plan.call).parent
+        is_copied = settings.stores_working_directory and folder.is_relative_to(Path.cwd())
+        is_lost = settings.is_in_pod and not is_copied and mounts.volume_of(folder) is None
+        return ON_POD_DISK.format(folder=folder) if is_lost else ""
+
+
+def _deleted_file(checkpoint: ScriptCheckpoint | None) -> str:
+    """Return a problem if the script has deleted a file of its checkpoint since the framework wrote it."""
+    deleted = set(checkpoint.files).difference(checkpoint_files.names_in(checkpoint.path)) if checkpoint else ()
+    return DELETES.format(file=min(deleted)) if deleted else ""
+
+
+def delete_at_end(adapter: Adapter, wrappers: ExitStack) -> None:
+    """Have the adapter delete old checkpoints when its call returns, because no boundary follows the last saves."""
+    wrappers.push(lambda kind, *_: adapter.delete_old_checkpoints() if kind is None else None)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.optim import Optimizer
@@ -35,6 +35,7 @@ NO_WAY = (
     "flag, and save at the end of the step in which the flag is set"
 )
 DISTRIBUTES = "it calls paceline.distribute(); set spec.checkpoint instead, which also saves before a stop"
+LACKS = "{library} {version} has no {name}, which Paceline needs; install an earlier release, or upgrade Paceline"
 SAVED = "paceline: saved step %d in %.1f s before the stop, to %s"
 log = logging.getLogger("paceline")
 
@@ -60,6 +61,8 @@ class Keeper:
     def __init__(self, measured: Callable[[], MeasuredRank | None], distributes: Callable[[], bool]) -> None:
         self.settings = StopSettings.from_environment(os.environ)
         self.calls = 0  # Of frameworks' training loops.
+        self.is_signaled = False  # The script's own handler has got the signal.
+        self._has_handler = False  # Of its own, when the framework's call began.
         self._folder = StopFolder(self.settings.folder)
         self._measured = measured
         self._distributes = distributes
@@ -77,6 +80,7 @@ class Keeper:
         """Leave the steps to a framework's adapter, whether or not that can keep them."""
         self._end_agreement()
         self.calls += 1
+        self._has_handler = callable(signal.getsignal(signal.SIGTERM))
         self._has_stepped = False  # A loop of the script's own may follow.
         was_in_framework = self._is_in_framework
         self._is_in_framework = True
@@ -90,8 +94,10 @@ class Keeper:
         """Return why no adapter may act in this process, or "" if one may."""
         return DISTRIBUTES if self._distributes() else ""
 
-    def begin_agreement(self, group: RankGroup, device: torch.device) -> None:
-        """Start holding stops back until the ranks have agreed on a step."""
+    def begin_agreement(self, group: RankGroup, device: torch.device, saves: Path | None = None) -> None:
+        """Start holding stops back until the ranks have agreed on a step. `saves` is the training's folder."""
+        if saves is not None:
+            self._folder.set_saves(saves)
         if group.size > 1:
             os.environ.pop(VARIABLE, None)  # Its children are not ranks.
         check = partial(process_group.check_collectives, device)
@@ -103,10 +109,11 @@ class Keeper:
         """Count a step, and return True if all ranks stop after it."""
         return self._agreement is not None and self._agreement.step_ended()
 
-    def save_and_stop(self, save: Callable[[], Path | None], step: int) -> NoReturn:
-        """Call `save`, which returns the path of a complete checkpoint, and end the process as SIGTERM would have.
+    def save_and_stop(self, save: Callable[[], Path | None], step: int) -> None:
+        """Call `save`, which returns the path of a complete save, and then do what SIGTERM would have done.
 
-        The script's loop must not just end, or the script would export an unfinished model.
+        This returns only if the script has a handler of its own, and that returns. Otherwise the process ends, because
+        the script would export an unfinished model if its loop did.
         """
         assert self._group is not None, "the ranks have agreed"
         self._folder.set_stage(StopStage.SAVING)
@@ -116,10 +123,13 @@ class Keeper:
             log.warning(SAVED, step, time.monotonic() - began, path)
         with suppress(Exception):  # The pod with the store may have stopped already.
             self._group.meet("saved", 2 * self.settings.agreement_seconds)
+        if self._has_handler and threading.current_thread() is threading.main_thread():
+            self._signal_handler()
+            return
         if (measured := self._measured()) is not None:
             measured.flush_reports()
         with suppress(ValueError):  # Only the main thread can do this.
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # A handler would save again, or call a collective.
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The framework's handler would save again.
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
@@ -153,8 +163,12 @@ class Keeper:
         if self._agreement is None:
             self._look_for_handler(optimizer)
         if self.step_ended():
-            self._folder.set_stage(StopStage.SIGNALED)
-            signal.raise_signal(signal.SIGTERM)
+            self._signal_handler()
+
+    def _signal_handler(self) -> None:
+        self.is_signaled = True
+        self._folder.set_stage(StopStage.SIGNALED)
+        signal.raise_signal(signal.SIGTERM)
 
     def _look_for_handler(self, optimizer: Optimizer) -> None:
         """Begin an agreement at the first step, if the script handles SIGTERM."""

@@ -21,6 +21,7 @@ from paceline_core.backports import StrEnum
 VARIABLE = "PACELINE_KEEP_PROGRESS"
 REQUEST = "request"  # It holds the time by which the ranks must have reached their step.
 CANCELED = "canceled"
+SAVES = "saves"  # It holds the path of the training's folder.
 RANK = "rank-"  # A PID follows.
 PEER_FAILED = "another process has failed, after which the weights may be wrong"  # Why a stop is canceled.
 
@@ -35,6 +36,12 @@ class StopSettings:
     agreement_seconds: float  # For reaching the agreed step. The rest of the grace period is for the save.
     is_in_pod: bool = False
     stores_working_directory: bool = False
+    saves: str = ""  # The training's folder. In a pod, it depends on the volume to which the script saves.
+
+    @property
+    def start(self) -> str:
+        """Return the name of this launch of the ranks. torchrun may launch them several times in one attempt."""
+        return f"{self.attempt_id}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that holds these settings."""
@@ -88,6 +95,16 @@ class StopFolder:
     def is_canceled(self) -> bool:
         """Return True once `cancel` has been called, in any process."""
         return os.path.exists(self._path / CANCELED)
+
+    def set_saves(self, folder: Path) -> None:
+        """Record the folder of the training's saves."""
+        self._write(SAVES, str(folder))
+
+    def saves(self) -> Path | None:
+        """Return the folder of the training's saves, or None if no rank has used one."""
+        with suppress(OSError):
+            return Path((self._path / SAVES).read_text())
+        return None
 
     def set_stage(self, stage: StopStage, reason: str = "") -> None:
         """Record the stage of the calling rank."""

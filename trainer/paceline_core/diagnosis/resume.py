@@ -116,10 +116,14 @@ def _after_restart(start: StartEvidence, counter: int | None, earlier: Ledger) -
     return StartingPoint(StepOrigin.STARTED_OVER if step == 0 or has_loaded_nothing else StepOrigin.UNKNOWN)
 
 
-def warnings(start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int) -> list[HealthWarning]:
+def warnings(
+    start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int, keeps_progress: bool = False
+) -> list[HealthWarning]:
     """Return the warnings about what a start has lost. `last_step` is that of the start before."""
     if resume.origin is StepOrigin.STARTED_OVER:
-        return [HealthWarning(HealthReason.STARTED_OVER, _started_over(start, resume, earlier, last_step))]
+        return [
+            HealthWarning(HealthReason.STARTED_OVER, _started_over(start, resume, earlier, last_step, keeps_progress))
+        ]
     step = resume.resumed_from
     if step and step != earlier.first_step and start.has_optimizer_state is False:
         cure = HOW_TO_RESTORE_OPTIMIZER.get(start.framework, HOW_TO_RESTORE_OPTIMIZER[""])
@@ -129,15 +133,21 @@ def warnings(start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_
     return []
 
 
-def _started_over(start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int) -> str:
+def _started_over(
+    start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int, keeps_progress: bool
+) -> str:
     lost = "its earlier steps"
     if resume.resumed_from is not None:
         lost = _work(max(0, last_step - resume.resumed_from), earlier)
     saves = [each.step for each in earlier.saves if each.step > resume.first_step]
     why = f"It did not load its save of step {saves[-1]:,}" if saves else "No save of it was seen"
     cure = HOW_TO_RESUME.get(start.framework, HOW_TO_RESUME[""])
-    cure += "" if "keepProgress" in cure else f"; {WITH_HANDLER}"
     problem = f"the script started over at step {resume.first_step:,}, and lost {lost}"
+    if keeps_progress and "keepProgress" in cure:
+        return (
+            f"{problem}. {why}; if runPolicy.keepProgress had a save, the warning ProgressNotKept says why it is unused"
+        )
+    cure += "" if keeps_progress or "keepProgress" in cure else f"; {WITH_HANDLER}"
     return f"{problem}. {why}; to resume, save to a disk that survives a restart, and {cure}"
 
 

@@ -22,6 +22,7 @@ from paceline_core.manifest import secret_values
 QUARANTINED = errors.WorkerQuarantined.__name__
 BATCH_NEEDED = errors.BatchNeeded.__name__
 DECLARED_LOST = errors.PlaceTaken.__name__
+SAVE_REJECTED = errors.SaveRejected.__name__
 CHECKPOINT_SKIPPED = errors.CheckpointSkipped.__name__
 RESULTS_NOT_SAVED = errors.ResultsNotSaved.__name__
 STOPPED = errors.ProcessStopped.__name__

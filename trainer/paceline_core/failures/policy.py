@@ -18,7 +18,14 @@ from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from paceline_core.failures import repetition
-from paceline_core.failures.ends import BATCH_NEEDED, CHECKPOINT_SKIPPED, QUARANTINED, RESULTS_NOT_SAVED, End
+from paceline_core.failures.ends import (
+    BATCH_NEEDED,
+    CHECKPOINT_SKIPPED,
+    QUARANTINED,
+    RESULTS_NOT_SAVED,
+    SAVE_REJECTED,
+    End,
+)
 from paceline_core.failures.repetition import Repetition
 from paceline_core.failures.symptoms import HUNG
 from paceline_core.spec import TrainingSpec
@@ -64,8 +71,9 @@ RULES = (
     Rule(lambda end: end.only_measures, Blame.NONE, Action.CONTINUE, counts=False),
     Rule(lambda end: end.is_disruption and end.replica.startswith("ps-"), Blame.LOST_SERVER, Action.RESTART, False),
     Rule(lambda end: end.is_disruption, Blame.DISRUPTION, Action.REPLACE, counts=False),
-    # The first happens once for each damaged checkpoint, and the second once for each process.
+    # The first two happen once for each unusable checkpoint, and the third once for each process.
     Rule(lambda end: end.kind == CHECKPOINT_SKIPPED, Blame.DISRUPTION, Action.RESTART, counts=False),
+    Rule(lambda end: end.process.error == SAVE_REJECTED, Blame.DISRUPTION, Action.RESTART, counts=False),
     Rule(lambda end: end.kind == BATCH_NEEDED, Blame.DISRUPTION, Action.REPLACE, counts=False),
     Rule(lambda end: end.is_hardware, Blame.HARDWARE, Action.REPLACE, counts=False),
     Rule(lambda end: end.is_victim, Blame.VICTIM, Action.REPLACE, counts=True),

@@ -93,7 +93,10 @@ def start(run, chance=None):
     Path("notes").write_text("")
     port = unused_port()
     attempt = os.urandom(4).hex()
-    pods = [StopSettings(tempfile.mkdtemp(dir="."), run, attempt, 100.0) for _ in range(RANKS)]
+    pods = [
+        StopSettings(tempfile.mkdtemp(dir="."), run, attempt, 100.0, saves=os.path.abspath("saves"))
+        for _ in range(RANKS)
+    ]
     fork = multiprocessing.get_context("fork")
     ranks = [fork.Process(target=train, args=(rank, port, pod), daemon=True) for rank, pod in enumerate(pods)]
     for each in ranks:

@@ -28,7 +28,6 @@ nodes = int(os.environ["WORLD_SIZE"])
 trainer = lightning.Trainer(
     strategy="ddp", devices=1, num_nodes=nodes, max_epochs=3, accumulate_grad_batches=2, enable_progress_bar=False
 )
-# All batches are alike, because Lightning begins an interrupted epoch's data again.
-trainer.fit(model, torch.utils.data.DataLoader(torch.ones(24, 4)))
+trainer.fit(model, torch.utils.data.DataLoader(torch.randn(24, 4), shuffle=True))
 if trainer.is_global_zero:
     torch.save(model.cpu().state_dict(), "final.pt")

@@ -2,6 +2,9 @@
 
 from transformers import Trainer  # isort: skip - This import is what imports torch.
 
+import random
+
+import numpy
 import torch
 from events import RANK, WORDS, step_ended
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
@@ -15,7 +18,13 @@ class NoteSteps(TrainerCallback):
         step_ended(state.global_step, self.call)
 
 
-set_seed(0)
+if "unseeded" in WORDS:
+    with open(f"drawn-{RANK}", "a") as file:
+        print(random.random(), numpy.random.rand(), torch.rand(()).item(), file=file)
+else:
+    set_seed(0)
+if "forgets" in WORDS:  # As a framework would whose loader has a fault.
+    torch.optim.AdamW.load_state_dict = lambda *_: None
 data = [{"input_ids": row, "labels": row} for row in torch.randint(0, 50, (40, 8))]
 config = GPT2Config(vocab_size=50, n_positions=8, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
 model = GPT2LMHeadModel(config)

@@ -180,7 +180,8 @@ class ProgressTracker:
             start = self._evidence.start
             if start.previous_steps and start.previous_steps + previous.first_step >= previous.last_step:
                 self._previous_step = previous.first_step + start.previous_steps
-            self._lost_work = resume.warnings(start, self._resume, earlier, self._previous_step or previous.last_step)
+            last_step = self._previous_step or previous.last_step
+            self._lost_work = resume.warnings(start, self._resume, earlier, last_step, self._job.save_grace is not None)
         held, self._held = self._held, []
         return list(map(self._renumbered, held))
 

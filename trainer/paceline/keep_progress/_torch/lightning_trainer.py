@@ -1,8 +1,8 @@
 """Keep the progress of Lightning's Trainer, in the package lightning or pytorch_lightning.
 
-A step ends at the points where ModelCheckpoint saves, because Lightning can resume from those: after a batch that has
-updated the weights, and at the end of an epoch. A callback of Paceline's would run before ModelCheckpoint, and would be
-visible to the script, so the function that calls the callbacks is wrapped instead.
+A boundary is where one of Lightning's loops has finished an iteration: after a batch that has updated the weights and
+any validation that follows it, and after an epoch. A checkpoint is written earlier, and Lightning guesses from its
+counters how to continue. So a resume replaces them with the boundary's, and ends Lightning's restarting state.
 """
 
 from __future__ import annotations
@@ -17,13 +17,35 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from paceline.base._torch import compat
+from paceline.base._torch.lightning_totals import EpochTotals
+from paceline.keep_progress import fingerprints
 from paceline.keep_progress._torch.replaced import replaced
-from paceline.keep_progress.framework_call import FrameworkCall, unknown_version
-from paceline.keep_progress.keeper import Keeper
+from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
+from paceline.keep_progress.keeper import LACKS, Keeper
+from paceline.keep_progress.kept_state import TrainedObjects
+from paceline.keep_progress.start_plan import CallDescription
 
 TUNES = "it has a callback that tunes the learning rate or the batch size"
 SAVES_IN_BACKGROUND = "AsyncCheckpointIO does not show when a checkpoint is complete; remove that plugin"
-REMOTE = "it saves to a URL; give ModelCheckpoint a dirpath on a volume that all workers mount"
+OTHER_OPTIMIZER = "that training had other settings of its optimizer"
+REQUIRED = (
+    "_checkpoint_connector._restore_modules_and_callbacks",
+    "_checkpoint_connector.restore_training_state",
+    "_logger_connector._callback_metrics",
+    "fit_loop._data_source.dataloader",
+    "fit_loop._last_train_dl_reload_epoch",
+    "fit_loop._can_stop_early",
+    "fit_loop.on_iteration_done",
+    "fit_loop.epoch_loop.on_advance_end",
+    "fit_loop.epoch_loop._results",
+)
+SETTINGS = (
+    *("world_size", "precision", "max_steps", "max_epochs", "min_steps", "min_epochs", "global_step"),
+    *("accumulate_grad_batches", "gradient_clip_val", "gradient_clip_algorithm", "limit_train_batches"),
+    *("limit_val_batches", "val_check_interval", "check_val_every_n_epoch", "reload_dataloaders_every_n_epochs"),
+)
+ONLY_SHOW = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor", "Timer")
 
 
 def patch(module: ModuleType, keeper: Keeper) -> None:
@@ -36,8 +58,8 @@ def patch(module: ModuleType, keeper: Keeper) -> None:
         if trainer.state.fn != "fit":
             return original(trainer, *arguments, **keywords)
         with keeper.framework_call(), ExitStack() as wrappers:
-            if reason := keeper.why_not() or unknown_version("lightning", package.__version__):
-                keeper.cannot_keep(reason)
+            if name := compat.first_missing(trainer, REQUIRED):
+                keeper.cannot_keep(LACKS.format(library="lightning", version=package.__version__, name=name))
             else:
                 KeptFit(package, keeper, trainer, wrappers)
             return original(trainer, *arguments, **keywords)
@@ -45,104 +67,240 @@ def patch(module: ModuleType, keeper: Keeper) -> None:
     module.Trainer._run = run
 
 
+def _why_not(package: Any, trainer: Any) -> str:
+    finders = package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder
+    if any(isinstance(each, finders) for each in trainer.callbacks):
+        return TUNES
+    return SAVES_IN_BACKGROUND if isinstance(trainer.strategy.checkpoint_io, package.plugins.AsyncCheckpointIO) else ""
+
+
+def _has_workers(loader: Any) -> bool:
+    """Return True if a loader keeps persistent workers that have started."""
+    return getattr(loader, "persistent_workers", False) and getattr(loader, "_iterator", None) is not None
+
+
+def _description(package: Any, trainer: Any) -> CallDescription:
+    def loaders() -> list[Any]:
+        given = trainer.fit_loop._data_source.dataloader()
+        combined = package.utilities.CombinedLoader
+        return list((given if isinstance(given, combined) else combined(given)).flattened)
+
+    model = trainer.lightning_module
+    settings = [{name: getattr(trainer, name) for name in SETTINGS}, model.hparams, trainer.datamodule]
+    given = str(getattr(trainer.checkpoint_callback, "dirpath", None) or "")
+    given = given or os.path.join(trainer.default_root_dir, "checkpoints")
+    folder = Path(os.path.abspath("checkpoints" if "://" in given else given))
+    outputs = [folder, *folder.parent.parent.glob("*/checkpoints")]  # A logger gives each start a new version.
+    seed = os.environ.get("PL_GLOBAL_SEED")
+    released = type(model).__name__, seed, trainer.max_steps, trainer.max_epochs, trainer.global_step
+    return CallDescription(model, loaders, settings, outputs, released)
+
+
 class KeptFit:
     """One call of Trainer.fit(). Its wrappers stay until `wrappers` is closed.
 
-    It begins when Lightning restores its state, because the process group and the folder do not exist before that.
+    It begins when Lightning restores its state, because the process group and the folders do not exist before that.
     """
 
     def __init__(self, package: Any, keeper: Keeper, trainer: Any, wrappers: ExitStack) -> None:
         self._package = package
         self._keeper = keeper
         self._trainer = trainer
+        self._loop = trainer.fit_loop
         self._wrappers = wrappers
-        self._folder = Path()
+        self._save_checkpoint = trainer.save_checkpoint
+        self._removals: dict[str, Callable[[], None]] = {}
+        self._first_optimizers = ""
         self._last_step = 0
-        self._is_complete = False  # The latest checkpoint, as far as this rank knows.
-        connector = trainer._checkpoint_connector
-        restore = partial(self._restore, connector._restore_modules_and_callbacks)
-        wrappers.enter_context(replaced(connector, _restore_modules_and_callbacks=restore))
+        self._is_within_epoch = False
+        self._call: FrameworkCall
+        self._totals: EpochTotals
+        self._wrap(trainer._checkpoint_connector, _restore_modules_and_callbacks=self._begin)
 
-    def _restore(self, original: Callable[..., Any], path: Any = None, *arguments: Any) -> None:
-        call = self._begin()
-        if call is not None and call.newest is not None:
-            path = str(call.newest.path)
-            # The training has written this file itself, and its hyperparameters may be objects of any class.
-            if "weights_only" in inspect.signature(original).parameters and not any(arguments):
-                arguments = (False,)
-        elif call is not None and path is not None and Path(os.path.abspath(path)) in call.set_aside:
-            path = None
-        original(path, *arguments)
+    def write_checkpoint(self, folder: Path) -> Path:
+        """Have Lightning save into a folder, and return its checkpoint."""
+        self._save_checkpoint(str(folder / "checkpoint.ckpt"), weights_only=False)
+        return folder / "checkpoint.ckpt"
 
-    def _begin(self) -> FrameworkCall | None:
+    def loop_state(self) -> dict[str, Any]:
+        """Return the position of Lightning's loops, and the logged values that callbacks and schedulers may read."""
+        loops = self._loop.state_dict()
+        loaders = loops["state_dict"].pop("combined_loader", None)
+        validation = self._loop.epoch_loop.val_loop._combined_loader
+        return {
+            "loops": loops,
+            "is_within_epoch": self._is_within_epoch,
+            "loaders": loaders if self._loop._data_fetcher.length is not None else None,  # A stream is a batch ahead.
+            "fetched": self._loop._data_fetcher.fetched,
+            "reloaded": self._loop._last_train_dl_reload_epoch,
+            "validated": validation is not None and any(map(_has_workers, validation.flattened)),
+            "should_stop": self._trainer.should_stop,
+            "metrics": dict(self._trainer._logger_connector._callback_metrics),
+            "totals": self._totals.state_dict(),
+            "first_optimizers": self._first_optimizers,
+        }
+
+    def loaded_names(self, _: Path) -> None:
+        """Return None, because Lightning loads all weights."""
+
+    def later_checkpoints(self) -> list[str]:
+        """Return the checkpoints that are the best by some metric, which `ckpt_path="best"` may load."""
+        callbacks = self._trainer.checkpoint_callbacks
+        return [each.best_model_path for each in callbacks if getattr(each, "monitor", None) and each.best_model_path]
+
+    def delete_old_checkpoints(self) -> None:
+        """Delete the checkpoints that ModelCheckpoint has asked to delete."""
+        while self._removals:
+            self._removals.popitem()[1]()
+
+    def _wrap(self, owner: object, **methods: Callable[..., Any]) -> None:
+        wrapped = {name: partial(each, getattr(owner, name)) for name, each in methods.items()}
+        self._wrappers.enter_context(replaced(owner, **wrapped))
+
+    def _begin(self, original: Callable[..., Any], path: Any = None, *arguments: Any) -> None:
         trainer = self._trainer
-        folder = str(getattr(trainer.checkpoint_callback, "dirpath", None) or self._default_folder())
-        if reason := self._why_not(folder):
+        call = self._call = FrameworkCall(self._keeper, trainer.strategy.root_device)
+        describe = partial(_description, self._package, trainer)
+        if reason := self._keeper.why_not() or _why_not(self._package, trainer):
             self._keeper.cannot_keep(reason)
-            return None
-        self._folder = Path(os.path.abspath(folder))
-        model = trainer.lightning_module
-        seed = os.environ.get("PL_GLOBAL_SEED")
-        settings = type(model).__name__, seed, trainer.max_steps, trainer.max_epochs, trainer.global_step
-        call = FrameworkCall(self._keeper, self._folders(), trainer.strategy.root_device, settings)
-        if not call.begin("Trainer", trainer.world_size):
-            return None
-        self._last_step = call.newest.record.step if call.newest else trainer.global_step
-        calls = self._package.trainer.call
-        hooks = partial(self._call_hooks, calls._call_callback_hooks)
-        self._wrappers.enter_context(replaced(calls, _call_callback_hooks=hooks))
-        self._wrappers.enter_context(
-            replaced(trainer, save_checkpoint=partial(self._save, call, trainer.save_checkpoint))
-        )
-        return call
+        elif call.begin(trainer.world_size, trainer.lightning_module, describe):
+            self._wrap_loops()
+        if call.checkpoint and "weights_only" in inspect.signature(original).parameters and not any(arguments):
+            arguments = (False,)  # The training has written this file, whose hyperparameters may be of any class.
+        with call.loading():
+            original(call.checkpoint or path, *arguments)
 
-    def _default_folder(self) -> str:
-        return os.path.join(self._trainer.default_root_dir, "checkpoints")
+    def _wrap_loops(self) -> None:
+        delete_at_end(self, self._wrappers)
+        self._wrap(self._trainer, save_checkpoint=self._save)
+        self._wrap(self._trainer.strategy, remove_checkpoint=self._defer_removal)
+        self._wrap(self._trainer._checkpoint_connector, restore_training_state=self._restore_training_state)
+        self._wrap(self._loop, run=self._run, on_run_start=self._on_train_start, on_advance_end=self._after_epoch)
+        self._wrap(self._loop.epoch_loop, on_run_start=self._before_epoch, on_advance_end=self._after_batch)
+        combined = self._package.utilities.CombinedLoader
+        create, fetch = combined.__iter__, combined.__next__
+        data = self._call.data
 
-    def _why_not(self, folder: str) -> str:
-        callbacks = self._package.callbacks
-        finders = callbacks.LearningRateFinder, callbacks.BatchSizeFinder
-        if any(isinstance(each, finders) for each in self._trainer.callbacks):
-            return TUNES
-        if isinstance(self._trainer.strategy.checkpoint_io, self._package.plugins.AsyncCheckpointIO):
-            return SAVES_IN_BACKGROUND
-        return REMOTE if "://" in folder else ""
+        def iterate(loader: Any) -> Any:
+            if loader is self._loop._combined_loader:
+                data.begin_epoch(loader.flattened, self._call.part.data if self._call.part else None)
+            return create(loader)
 
-    def _folders(self) -> list[Path]:
-        """Return the checkpoints' folder, and those of earlier attempts if the logger gives each start a new one."""
-        logger = self._trainer.logger
-        version = None if logger is None else logger.version
-        if self._folder.name != "checkpoints" or self._folder.parent.name not in (version, f"version_{version}"):
-            return [self._folder]
-        earlier = self._folder.parent.parent.glob("*/checkpoints")
-        return [self._folder, *(each for each in earlier if each != self._folder)]
+        def next_batch(loader: Any) -> Any:
+            return data.fetch(partial(fetch, loader)) if loader is self._loop._combined_loader else fetch(loader)
 
-    def _save(self, call: FrameworkCall, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
-        given = inspect.signature(original).bind(*arguments, **keywords).arguments
-        path = Path(os.path.abspath(given["filepath"]))
-        write = partial(original, *arguments, **keywords)
-        if path.parent != self._folder:
-            write()
-            return
-        is_resumable = not given.get("weights_only")
-        self._is_complete = call.save(path, write, self._trainer.global_step, False, is_resumable)
+        self._wrappers.enter_context(replaced(combined, __iter__=iterate, __next__=next_batch))
 
-    def _call_hooks(
-        self, original: Callable[..., Any], trainer: Any, hook: str, *arguments: Any, **keywords: Any
-    ) -> None:
-        original(trainer, hook, *arguments, **keywords)
-        if trainer is not self._trainer:
-            return
-        if hook == "on_train_batch_end":
-            ends_step = trainer.global_step != self._last_step and not trainer.is_last_batch
-            self._last_step = trainer.global_step
+    def _restore_training_state(self, original: Callable[[], None]) -> None:
+        """Compare the optimizers' settings, which do not exist yet when the call is recognized, and then load."""
+        self._first_optimizers = fingerprints.digest(list(map(fingerprints.of_optimizer, self._trainer.optimizers)))
+        with self._call.loading():
+            if (part := self._call.part) is not None and part.loop["first_optimizers"] != self._first_optimizers:
+                raise ValueError(OTHER_OPTIMIZER)
+            original()
+            if part is not None:
+                self._loop.load_state_dict(part.loop["loops"])
+
+    def _run(self, original: Callable[[], None]) -> None:
+        """Wrap the loop over the epochs. Lightning would skip a finished training's hooks at its start and end."""
+        if self._call.plan.is_last:
+            self._loop.setup_data()
+            self._loop.on_run_start()
+            self._loop.on_run_end()
         else:
-            ends_step = hook == "on_train_epoch_end" and bool(keywords.get("monitoring_callbacks"))
-        if ends_step and not trainer.should_stop and self._keeper.step_ended():
-            self._keeper.save_and_stop(self._save_for_stop, trainer.global_step)
+            original()
 
-    def _save_for_stop(self) -> Path | None:
+    def _on_train_start(self, original: Callable[[], None]) -> None:
+        original()
         trainer = self._trainer
-        path = self._folder / f"epoch={trainer.current_epoch}-step={trainer.global_step}-stop.ckpt"
-        trainer.save_checkpoint(str(path), weights_only=False)
-        return path if self._is_complete else None
+        model = trainer.lightning_module
+        hidden = tuple(getattr(self._package.callbacks, name) for name in ONLY_SHOW)
+        callbacks = [each for each in trainer.callbacks if not isinstance(each, hidden)]
+        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
+        objects = TrainedObjects(
+            model, trainer.optimizers, schedulers, getattr(trainer.precision_plugin, "scaler", None)
+        )
+        self._call.set_up(objects, callbacks, {"model": model, "datamodule": trainer.datamodule})
+        self._totals = EpochTotals(trainer)
+        self._last_step = trainer.global_step
+        if (part := self._call.part) is None:
+            return
+        if part.loop["validated"]:  # Persistent workers draw their seed only when they start.
+            self._loop.epoch_loop.val_loop.setup_data()
+            for loader in self._loop.epoch_loop.val_loop._combined_loader.flattened:
+                iter(loader)
+        if not part.loop["is_within_epoch"]:
+            if self._load_loaders():
+                iter(self._loop._data_fetcher)  # The finished epoch's state applies to this iterator, and not the next.
+            self._restore()
+
+    def _before_epoch(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        original(fetcher)
+        if (part := self._call.part) is None:
+            return
+        is_stateful = self._load_loaders()
+        iter(fetcher)
+        if is_stateful:
+            self._call.data.skip_replay(part.data)
+        else:
+            self._call.replay(fetcher)
+        fetcher.fetched = part.loop["fetched"]
+        self._restore()
+
+    def _load_loaders(self) -> bool:
+        """Restore loaders that have a `state_dict`. Return True if all have one."""
+        assert self._call.part is not None
+        states = self._call.part.loop["loaders"] or []
+        if is_stateful := len(states) == len(self._loop._combined_loader.flattened):
+            self._loop._combined_loader._load_state_dicts(states)
+        return is_stateful
+
+    def _restore(self) -> None:
+        assert self._call.part is not None
+        saved = self._call.part.loop
+        epoch_loop = self._loop.epoch_loop
+        self._loop.load_state_dict(saved["loops"])
+        for loop in (self._loop, epoch_loop, epoch_loop.val_loop):
+            loop.on_iteration_done()
+        self._loop._last_train_dl_reload_epoch = saved["reloaded"]
+        self._trainer.should_stop = saved["should_stop"]
+        self._totals.load_state_dict(saved["totals"])
+        self._trainer._logger_connector._callback_metrics.update(saved["metrics"])
+        self._call.restore()
+
+    def _save(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
+        original(*arguments, **keywords)
+        given = inspect.signature(original).bind(*arguments, **keywords).arguments
+        path = str(given["filepath"])
+        self._removals.pop(path, None)
+        is_usable = not given.get("weights_only") and "://" not in path
+        self._call.script_saved(Path(os.path.abspath(path)) if is_usable else None, self._trainer.global_step)
+
+    def _defer_removal(self, original: Callable[[Any], None], path: Any) -> None:
+        """Keep an older checkpoint until the new one is recorded."""
+        self._removals[str(path)] = partial(original, path)
+
+    def _after_batch(self, original: Callable[..., None], *arguments: Any) -> None:
+        self._totals.add_restored()
+        original(*arguments)
+        has_stepped = self._trainer.global_step != self._last_step
+        self._last_step = self._trainer.global_step
+        if has_stepped and not (self._loop.epoch_loop._is_training_done or self._stops_early()):
+            self._at_boundary(is_within_epoch=True, is_last=False)
+
+    def _after_epoch(self, original: Callable[[], None]) -> None:
+        self._totals.end_epoch()
+        original()
+        trainer = self._trainer
+        is_done = 0 <= trainer.max_steps <= trainer.global_step or 0 <= trainer.max_epochs <= trainer.current_epoch
+        self._at_boundary(is_within_epoch=False, is_last=is_done or self._stops_early())
+
+    def _stops_early(self) -> bool:
+        return bool(self._trainer.should_stop and self._loop._can_stop_early)
+
+    def _at_boundary(self, is_within_epoch: bool, is_last: bool) -> None:
+        self._is_within_epoch = is_within_epoch
+        has_old_workers = self._trainer.current_epoch > 0 and any(
+            map(_has_workers, self._loop._combined_loader.flattened)
+        )
+        self._call.at_boundary(self, self._trainer.global_step, is_last, has_old_workers)

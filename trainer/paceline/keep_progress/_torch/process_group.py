@@ -20,6 +20,22 @@ def current() -> RankGroup:
     return RankGroup(dist.distributed_c10d._get_default_store(), dist.get_rank(), dist.get_world_size())
 
 
+def from_first_rank(text: str) -> str:
+    """Return rank 0's text on every rank."""
+    texts = [text]
+    if current().size > 1:
+        dist.broadcast_object_list(texts)
+    return texts[0]
+
+
+def from_all_ranks(flag: bool) -> list[bool]:
+    """Return every rank's flag."""
+    flags = [flag] * current().size
+    if len(flags) > 1:
+        dist.all_gather_object(flags, flag)
+    return flags
+
+
 def check_collectives(device: torch.device) -> str:
     """Wait for the work that is queued on a device. Return why its results cannot be trusted, or "" if they can.
 

@@ -1,4 +1,4 @@
-"""Replace attributes of an object or a module for a while."""
+"""Replace attributes of an object, a class or a module for a while."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from typing import Any
 @contextmanager
 def replaced(owner: object, **attributes: Any) -> Iterator[None]:
     """Set attributes within the block. Afterwards, an instance has its class's methods again."""
-    own = vars(owner)
-    before = {name: own[name] for name in attributes if name in own}
-    own.update(attributes)
+    before = {name: value for name, value in vars(owner).items() if name in attributes}
+    for name, value in attributes.items():
+        setattr(owner, name, value)
     try:
         yield
     finally:
         for name in attributes:
-            own.pop(name, None)
-        own.update(before)
+            setattr(owner, name, before[name]) if name in before else delattr(owner, name)
+
+
+def do_nothing(*_: object, **__: object) -> None:
+    """Stand in for a method that must not run."""

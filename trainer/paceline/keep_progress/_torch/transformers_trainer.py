@@ -1,27 +1,48 @@
 """Keep the progress of transformers' Trainer and its subclasses.
 
-A step ends once Trainer has logged, evaluated and saved for it, and the last step of an epoch once it has done so for
-the epoch too. An evaluation draws random numbers, so a checkpoint from before it would not resume exactly. A callback
-runs too early for that, and cannot defer the rotation, which is why private methods are wrapped.
+A boundary is where Trainer has logged, evaluated and saved for a step, and after the last step of an epoch, where it
+has done so for the epoch too. A callback runs too early for that, which is why private methods are wrapped.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import json
 import os
 import sys
-from collections.abc import Callable, Iterator, Sized
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial, wraps
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack
+from functools import cache, partial, wraps
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from paceline.keep_progress import checkpoints
-from paceline.keep_progress._torch.replaced import replaced
-from paceline.keep_progress.framework_call import FrameworkCall, unknown_version
-from paceline.keep_progress.keeper import Keeper
+import torch
+
+from paceline.base._torch import compat
+from paceline.keep_progress import generators
+from paceline.keep_progress._torch.replaced import do_nothing, replaced
+from paceline.keep_progress.data_position import RECENT
+from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
+from paceline.keep_progress.keeper import LACKS, Keeper
+from paceline.keep_progress.kept_state import TrainedObjects
+from paceline.keep_progress.start_plan import CallDescription
 
 SEARCHES = "it searches for hyperparameters"
+SEARCHES_BATCH_SIZE = "it sets auto_find_batch_size"
+REQUIRED = (
+    "_save_checkpoint",
+    "_load_from_checkpoint",
+    "_load_rng_state",
+    "_load_callback_state",
+    "_maybe_log_save_evaluate",
+    "get_batch_samples",
+    "callback_handler.on_train_begin",
+)
+TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+ONLY_SHOW = ("ProgressCallback", "NotebookProgressCallback", "JITCheckpointCallback")
+SET_BY_SAVING = ("architectures", "dtype", "torch_dtype")  # In a model's configuration.
+REPEATED_STREAM = "this release of Transformers cannot resume a stream after its first pass"
 
 
 def patch(module: ModuleType, keeper: Keeper) -> None:
@@ -31,109 +52,254 @@ def patch(module: ModuleType, keeper: Keeper) -> None:
     @wraps(original)
     def train(trainer: Any, resume_from_checkpoint: Any = None, *arguments: Any, **keywords: Any) -> Any:
         with keeper.framework_call(), ExitStack() as wrappers:
-            if (call := _begin(keeper, trainer)) is not None:
-                kept = KeptTrainer(module, keeper, call, trainer)
-                resume_from_checkpoint = kept.checkpoint_to_resume(resume_from_checkpoint)
-                wrappers.enter_context(kept.wrapped())
+            if reason := keeper.why_not() or _why_not(module, trainer):
+                keeper.cannot_keep(reason)
+            else:
+                call = FrameworkCall(keeper, trainer.args.device)
+                if call.begin(trainer.args.world_size, trainer.model, partial(_description, trainer)):
+                    KeptTrainer(module, call, trainer, wrappers)
+                    resume_from_checkpoint = call.checkpoint or resume_from_checkpoint
             return original(trainer, resume_from_checkpoint, *arguments, **keywords)
 
     module.Trainer.train = train
 
 
-def _begin(keeper: Keeper, trainer: Any) -> FrameworkCall | None:
-    reason = keeper.why_not() or unknown_version("transformers", sys.modules["transformers"].__version__)
-    if reason := reason or (SEARCHES if trainer.hp_search_backend is not None else ""):
-        keeper.cannot_keep(reason)
-        return None
+def _why_not(module: ModuleType, trainer: Any) -> str:
+    if name := compat.first_missing(trainer, REQUIRED) or compat.first_missing(module, ["skip_first_batches"]):
+        return LACKS.format(library="transformers", version=sys.modules["transformers"].__version__, name=name)
+    if trainer.args.auto_find_batch_size:
+        return SEARCHES_BATCH_SIZE
+    return SEARCHES if trainer.hp_search_backend is not None else ""
+
+
+@cache
+def _accept_numbered_cpus() -> None:
+    """Let torch.load map tensors to the device cpu:0, which Transformers 5.17 and earlier ask for on several CPUs."""
+    torch.serialization.register_package(11, do_nothing, lambda data, to: data if to.startswith("cpu:") else None)
+
+
+def _description(trainer: Any) -> CallDescription:
+    def loaders() -> list[Any]:
+        data = SimpleNamespace(dataset=trainer.train_dataset, collate_fn=trainer.data_collator)
+        return [trainer.get_train_dataloader() if trainer.train_dataset is None else data]
+
     args = trainer.args
-    examples = None
-    with suppress(TypeError, NotImplementedError):  # A stream may only pretend to have a length.
-        examples = len(trainer.train_dataset) if isinstance(trainer.train_dataset, Sized) else None
-    settings = type(trainer).__name__, args.seed, args.learning_rate, args.max_steps, args.num_train_epochs, examples
-    call = FrameworkCall(keeper, [Path(os.path.abspath(args.output_dir))], args.device, settings)
-    return call if call.begin("Trainer", args.world_size) else None
+    config = getattr(getattr(trainer.model, "config", None), "__dict__", {})
+    settings = [
+        {"world_size": args.world_size, "trainer": type(trainer).__name__},
+        vars(args),
+        {name: value for name, value in config.items() if name not in SET_BY_SAVING},
+        *(getattr(trainer.optimizer, "param_groups", None) or ()),
+        getattr(trainer.data_collator, "__dict__", {}),
+        trainer,
+    ]
+    try:
+        examples = len(trainer.train_dataset)
+    except (TypeError, NotImplementedError):  # A stream may only pretend to have a length.
+        examples = None
+    released = type(trainer).__name__, args.seed, args.learning_rate, args.max_steps, args.num_train_epochs, examples
+    outputs = [Path(os.path.abspath(args.output_dir))]
+    return CallDescription(trainer.model, loaders, settings, outputs, released)
 
 
 class KeptTrainer:
-    """One call of Trainer.train() whose progress is kept."""
+    """One call of Trainer.train() whose progress is kept. Its wrappers stay until `wrappers` is closed."""
 
-    def __init__(self, module: ModuleType, keeper: Keeper, call: FrameworkCall, trainer: Any) -> None:
-        self._module = module
-        self._keeper = keeper
+    def __init__(self, module: ModuleType, call: FrameworkCall, trainer: Any, wrappers: ExitStack) -> None:
         self._call = call
         self._trainer = trainer
-        self._folder = Path(os.path.abspath(trainer.args.output_dir))
-        self._last_step: int | None = None  # For which Trainer has last logged, evaluated and saved.
-        self._saved_step: int | None = None  # Of the last checkpoint that it can resume from.
-        self._is_complete = True  # That checkpoint, as far as this rank knows.
+        self._save_checkpoint = trainer._save_checkpoint
+        self._rotations: list[Callable[[], None]] = []
+        self._iterators: tuple[object, Iterator[Any]] = None, iter(())  # Trainer's, and the one that follows it.
+        self._epoch = 0
+        self._is_within_epoch = False
+        self._last_step = call.plan.step  # For which Trainer has last logged, evaluated and saved.
+        self._running_loss = torch.zeros(())
+        self._unlogged_loss: torch.Tensor | None = None
+        self._loading = wrappers.enter_context(ExitStack())  # It ends once Trainer has loaded.
 
-    def checkpoint_to_resume(self, requested: Any) -> Any:
-        """Return the argument `resume_from_checkpoint`, given the script's own."""
-        if self._call.newest is not None:
-            return str(self._call.newest.path)
-        names_path = isinstance(requested, (str, os.PathLike))
-        is_gone = names_path and Path(os.path.abspath(requested)) in self._call.set_aside
-        if is_gone or (requested is True and self._call.set_aside):
-            return self._module.get_last_checkpoint(self._folder)  # As the script would have, without that one.
-        return requested
+        def wrap(owner: object, **methods: Callable[..., Any]) -> None:
+            present = {
+                name: partial(each, getattr(owner, name)) for name, each in methods.items() if hasattr(owner, name)
+            }
+            wrappers.enter_context(replaced(owner, **present))
 
-    @contextmanager
-    def wrapped(self) -> Iterator[None]:
-        """Wrap the methods of this one trainer."""
+        wrap(trainer, _save_checkpoint=self._save, _maybe_log_save_evaluate=self._after_step)
+        wrap(trainer, get_batch_samples=self._get_batches, _init_training_state=self._first_position)
+        wrap(trainer.callback_handler, on_train_begin=self._on_train_begin, on_epoch_begin=self._on_epoch_begin)
+        wrap(module, skip_first_batches=self._skip, rotate_checkpoints=self._defer_rotation)
+        wrap(trainer, _rotate_checkpoints=self._defer_rotation)  # Its place before Transformers 5.
+        delete_at_end(self, wrappers)
+        if call.checkpoint:
+            _accept_numbered_cpus()
+        if call.part is not None:
+            wrappers.enter_context(replaced(trainer, _load_rng_state=do_nothing, _load_callback_state=do_nothing))
+            wrappers.enter_context(replaced(trainer.args, eval_on_start=False, ignore_data_skip=False))
+            if call.part.has_all_trained(trainer.model):
+                wrappers.enter_context(replaced(trainer, _load_from_checkpoint=do_nothing))
+            self._loading.enter_context(call.loading())
+
+    def write_checkpoint(self, folder: Path) -> Path:
+        """Have Trainer save into a folder, without a rotation, an upload or a callback. Return its checkpoint."""
         trainer = self._trainer
-        methods: dict[str, Callable[..., Any]] = {
-            "_save_checkpoint": partial(self._save, trainer._save_checkpoint),
-            "_maybe_log_save_evaluate": partial(self._after_step, trainer._maybe_log_save_evaluate),
+        settings = {"output_dir": str(folder), "save_only_model": False, "push_to_hub": False}
+        rotations = list(self._rotations)
+        with replaced(trainer.args, **settings), replaced(trainer.state, best_global_step=None):
+            self._save_checkpoint(trainer.model_wrapped, None)
+        self._rotations = rotations
+        return folder / f"checkpoint-{trainer.state.global_step}"
+
+    def loop_state(self) -> dict[str, Any]:
+        """Return the position of Trainer's loop and its totals."""
+        trainer = self._trainer
+        return {
+            "epoch": self._epoch,
+            "is_within_epoch": self._is_within_epoch,
+            "state": json.dumps(dataclasses.asdict(trainer.state) | {"stateful_callbacks": None}),
+            "totals": {name: getattr(trainer, name) for name in TOTALS if hasattr(trainer, name)},
+            "running_loss": self._running_loss,
+            "evaluated": list(getattr(trainer, "_eval_dataloaders", ())),
         }
-        if self._call.newest is not None and self._call.newest.record.is_last:
-            methods["_run_epoch"] = self._skip_epoch
-        with replaced(trainer, **methods):
-            yield
 
-    def _skip_epoch(self, **keywords: Any) -> None:
-        """End a training that has no step left. Trainer itself would make one more."""
-        self._trainer._load_rng_state(keywords["resume_from_checkpoint"])
-        self._trainer.control.should_training_stop = True
+    def loaded_names(self, checkpoint: Path) -> Collection[str] | None:
+        """Return the names in the weights' files. Trainer loads no tensor that it has saved under another name."""
+        trainer = self._trainer
+        if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled or any(checkpoint.glob("pytorch_model*.bin")):
+            return None
+        names: set[str] = set()
+        for file in checkpoint.glob("model*.safetensors"):
+            with file.open("rb") as opened:
+                names.update(json.loads(opened.read(int.from_bytes(opened.read(8), "little"))))
+        return names
 
-    def _path(self) -> Path:
-        return self._folder / f"checkpoint-{self._trainer.state.global_step}"
+    def later_checkpoints(self) -> list[str]:
+        """Return the best checkpoint, if Trainer will load it."""
+        best = self._trainer.state.best_model_checkpoint
+        return [best] if best and self._trainer.args.load_best_model_at_end else []
+
+    def delete_old_checkpoints(self) -> None:
+        """Make the rotations that Trainer has asked for."""
+        while self._rotations:
+            self._rotations.pop(0)()
+
+    def _first_position(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Wrap the method that returns the finished epochs and batches. Trainer only derives them from the step."""
+        position = original(*arguments, **keywords)
+        if self._call.plan.is_last:
+            return sys.maxsize, 0
+        if (part := self._call.part) is None:
+            return position
+        return part.loop["epoch"], part.data["batches"] if part.loop["is_within_epoch"] else 0
+
+    def _on_train_begin(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        self._loading.close()
+        control = original(*arguments)
+        trainer = self._trainer
+        call = self._call
+        callbacks = [
+            each
+            for each in trainer.callback_handler.callbacks
+            if type(each).__name__ not in ONLY_SHOW
+            and not type(each).__module__.startswith("transformers.integrations")
+        ]
+        objects = TrainedObjects(trainer.model, [trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)
+        call.set_up(objects, callbacks, {"trainer": trainer, "model": trainer.model})
+        call.data.generators = generators.of_data([self._loader])
+        if call.part is None:
+            if call.plan.is_last:  # The checkpoint is one of release 0.6.0.
+                trainer._load_rng_state(call.checkpoint)
+            return control
+        loop = call.part.loop
+        with call.loading():
+            if loop["epoch"] and not (
+                self._has_length() or call.plan.is_last or hasattr(trainer, "_init_training_state")
+            ):
+                raise ValueError(REPEATED_STREAM)
+        # Persistent workers draw their seed only when they start.
+        started = [trainer.get_eval_dataloader(None if name == "eval" else name) for name in loop["evaluated"]]
+        for loader in (*started, *([self._loader] if loop["epoch"] else [])):
+            if getattr(loader, "persistent_workers", False):
+                iter(getattr(loader, "base_dataloader", loader))
+        if not loop["is_within_epoch"]:
+            self._restore()
+        return control
+
+    def _on_epoch_begin(self, original: Callable[..., Any], *arguments: Any) -> Any:
+        control = original(*arguments)
+        self._call.data.begin_epoch([self._loader], self._call.part.data if self._call.part else None)
+        return control
+
+    def _skip(self, original: Callable[..., Any], loader: Any, count: int, *arguments: Any) -> Any:
+        """Wrap the function that skips batches without reading them. Leave those to the replay that it must read."""
+        if self._call.part is not None:
+            must_read_all = not self._has_length() or (self._call.plan.is_data_random and loader.num_workers > 0)
+            count = 0 if must_read_all else max(0, count - RECENT - 1)
+        self._call.data.batches = count
+        return original(loader, count, *arguments) if count else loader
+
+    def _get_batches(
+        self, original: Callable[..., Any], iterator: Iterator[Any], *arguments: Any, **keywords: Any
+    ) -> Any:
+        call = self._call
+        if call.plan.is_last:  # Without `_init_training_state`, a finished training begins another epoch.
+            self._trainer.control.should_training_stop = True
+            return [], None
+        if iterator is not self._iterators[0]:
+            self._iterators = iterator, call.data.following(iterator)
+        if call.part is not None:
+            call.replay(self._iterators[1])
+            self._restore()
+        return original(self._iterators[1], *arguments, **keywords)
+
+    def _restore(self) -> None:
+        assert self._call.part is not None
+        trainer = self._trainer
+        loop = self._call.part.loop
+        saved = json.loads(loop["state"])
+        vars(trainer.state).update({name: value for name, value in saved.items() if name != "stateful_callbacks"})
+        vars(trainer).update(loop["totals"])
+        if hasattr(trainer, "_tr_loss"):
+            trainer._tr_loss.copy_(loop["running_loss"])
+        elif self._call.plan.is_last:
+            trainer._total_loss_scalar += loop["running_loss"].item()
+        else:  # It is a local variable of the loop, which `_after_step` gets.
+            self._unlogged_loss = loop["running_loss"]
+        self._call.restore()
 
     def _save(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
-        """Save, and delete older checkpoints only once all ranks have finished. Rank 0 would not wait for them."""
-        state = self._trainer.state
-        is_resumable = not self._trainer.args.save_only_model
-        rotate = self._module.rotate_checkpoints
-        rotations: list[Callable[[], None]] = []
-        with replaced(self._module, rotate_checkpoints=lambda **options: rotations.append(partial(rotate, **options))):
-            write = partial(original, *arguments, **keywords)
-            is_last = state.global_step >= state.max_steps
-            self._is_complete = self._call.save(self._path(), write, state.global_step, is_last, is_resumable)
-        self._saved_step = state.global_step if is_resumable else None
-        for rotation in rotations if self._is_complete else ():
-            rotation()
-
-    def _after_step(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
-        """Wrap the method that Trainer calls after each step, and once more at the end of each epoch."""
         original(*arguments, **keywords)
-        state, control = self._trainer.state, self._trainer.control
-        self._refresh_record()
-        ends_epoch = float(state.epoch or 0).is_integer() or control.should_epoch_stop or control.should_training_stop
-        is_called_again = ends_epoch and state.global_step != self._last_step
-        self._last_step = state.global_step
-        stops_early = control.should_training_stop and state.global_step < state.max_steps  # A resume would not.
-        if not (is_called_again or stops_early) and self._keeper.step_ended():
-            self._keeper.save_and_stop(self._save_for_stop, state.global_step)
-
-    def _save_for_stop(self) -> Path | None:
         trainer = self._trainer
-        if self._saved_step != trainer.state.global_step:
-            trainer.args.save_only_model = False
-            trainer._save_checkpoint(trainer.model_wrapped, None)
-            trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
-            self._refresh_record()
-        return self._path() if self._is_complete else None
+        step = trainer.state.global_step
+        path = Path(os.path.abspath(trainer.args.output_dir), f"checkpoint-{step}")
+        self._call.script_saved(None if trainer.args.save_only_model else path, step)
 
-    def _refresh_record(self) -> None:
-        if self._saved_step == self._trainer.state.global_step and self._call.is_first_rank:
-            with suppress(OSError):
-                checkpoints.refresh(self._path())
+    def _defer_rotation(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
+        """Keep the older checkpoints until the new one is recorded. Trainer would not wait for the other ranks."""
+        self._rotations.append(partial(original, *arguments, **keywords))
+
+    def _after_step(self, original: Callable[..., Any], loss: torch.Tensor, *arguments: Any, **keywords: Any) -> None:
+        """Wrap the method that Trainer calls after each step, and once more at the end of each epoch."""
+        if self._call.plan.is_last:
+            return
+        if self._unlogged_loss is not None:
+            loss += self._unlogged_loss
+            self._unlogged_loss = None
+        original(loss, *arguments, **keywords)
+        state, control = self._trainer.state, self._trainer.control
+        self._is_within_epoch = state.global_step != self._last_step
+        self._last_step = state.global_step
+        ends_epoch = float(state.epoch or 0).is_integer() or control.should_epoch_stop or control.should_training_stop
+        if self._is_within_epoch and ends_epoch:
+            return
+        self._running_loss = loss
+        self._epoch = (keywords["epoch"] if "epoch" in keywords else arguments[3]) + (not self._is_within_epoch)
+        is_last = not self._is_within_epoch and (control.should_training_stop or self._epoch >= state.num_train_epochs)
+        has_old_workers = self._epoch > 0 and getattr(self._loader, "persistent_workers", False)
+        self._call.at_boundary(self, state.global_step, is_last, has_old_workers)
+
+    @property
+    def _loader(self) -> Any:
+        return self._trainer.callback_handler.train_dataloader
+
+    def _has_length(self) -> bool:
+        return not isinstance(getattr(self._loader, "dataset", None), torch.utils.data.IterableDataset)

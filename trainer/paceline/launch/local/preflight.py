@@ -30,6 +30,7 @@ from paceline_core.manifest.pod_template import TRAINER_CONTAINER, Container, ex
 from paceline_core.manifest.secret_values import HIDDEN
 from paceline_core.spec import DistributedTraining, TrainingSpec
 
+SAVES = "progress"  # With `runPolicy.keepProgress`. A resumed run has a link to that of the first run.
 ARRIVALS = "arrivals-ps-0.csv"
 PYTHON_OPTION = re.compile(r"-[a-zA-Z]*?([cmWX])(.*)")  # An option whose value is attached or in the next argument.
 FIRST_ENTRIES = 10_000  # Arrival log entries to check before starting; the server reads the rest.
@@ -52,6 +53,7 @@ class Request:
     needs_dry_runs: bool = False  # The script needs one dry-run batch in each epoch that a resume skips.
     timeouts: Timeouts = field(default_factory=Timeouts)
     extra: Mapping[str, str] = field(default_factory=dict)  # More variables for every process.
+    continued: Path | None = None  # The folder of the run with `keepProgress` that this one continues.
     run_id: str = field(default_factory=lambda: secrets.token_hex(16))
     resume_root: CheckpointLocation | None = None  # Where `resume` is the newest, unless the user named that one.
     options: RunOptions = field(default_factory=RunOptions)
@@ -62,6 +64,11 @@ class Request:
         """Return the workers' PATH. In a manifest, `python` means this interpreter; in a typed command, the shell's."""
         paths = [str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
         return os.pathsep.join(reversed(paths) if self.is_typed else paths)
+
+    @property
+    def saves_folder(self) -> Path:
+        """Return the folder of the saves that `runPolicy.keepProgress` makes."""
+        return ((self.continued or self.folder) / SAVES).resolve() / self.run_id
 
     @property
     def container(self) -> Container:

@@ -22,7 +22,7 @@ from paceline.base.terminal.text import own_command
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST
 from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.planned_kills import PlannedKills
-from paceline.launch.local.preflight import Request
+from paceline.launch.local.preflight import SAVES, Request
 from paceline.launch.local.run_events import RunEvents
 from paceline.launch.local.run_options import OPTIONS
 from paceline.training.checkpoint.manifest import Manifest
@@ -239,7 +239,7 @@ def archive_attempt(folder: Path, attempt: int, checkpoints: CheckpointLocation)
     archive = folder / f"attempt-{attempt}"
     archive.mkdir(mode=private_writing.FOLDER, exist_ok=True)
     for path in folder.iterdir():
-        stays = path.name in (MANIFEST, OPTIONS, EVENTS, FOLDER) or path.name.startswith("attempt-")
+        stays = path.name in (MANIFEST, OPTIONS, EVENTS, FOLDER, SAVES) or path.name.startswith("attempt-")
         if not stays and not kept.is_relative_to(path.resolve()):
             os.replace(path, archive / path.name)
     shutil.copyfile(folder / MANIFEST, archive / MANIFEST)

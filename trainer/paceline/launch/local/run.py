@@ -18,7 +18,7 @@ from paceline.diagnosis.reports.sources.run_folders import MANIFEST
 from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.display import Display
 from paceline.launch.local.failures import runner_failure
-from paceline.launch.local.preflight import Request, check, cluster_only
+from paceline.launch.local.preflight import SAVES, Request, check, cluster_only
 from paceline.launch.local.restarts import LOGS, RunHistory
 from paceline.launch.local.run_monitor import RunMonitor
 from paceline.launch.local.run_options import OPTIONS
@@ -41,9 +41,12 @@ def run(request: Request, display: Display) -> int:
             return _run(request, display, umask)
         except SpecError:  # Nothing has started, for example because a port is in use.
             shutil.rmtree(request.folder / LOGS, ignore_errors=True)
-            for name in (MANIFEST, OPTIONS, EVENTS):
+            for name in (MANIFEST, OPTIONS, EVENTS, SAVES):
                 (request.folder / name).unlink(missing_ok=True)
             raise
+        finally:
+            if request.continued is not None and not request.saves_folder.exists():  # A success has deleted it.
+                (request.folder / SAVES).unlink(missing_ok=True)
 
 
 def _run(request: Request, display: Display, umask: int) -> int:
@@ -101,6 +104,8 @@ def _make_folder(request: Request) -> None:
         (request.folder / LOGS).mkdir(mode=private_writing.FOLDER)
         private_writing.replace(request.folder / MANIFEST, masked(request.written).encode())
         run_id = request.run_id if request.training.spec.run_policy.keep_progress else None
+        if request.continued is not None:
+            (request.folder / SAVES).symlink_to(request.saves_folder.parent)
         if request.options.words() or run_id:
             options = request.options.model_dump() | {"run_id": run_id}
             private_writing.replace(request.folder / OPTIONS, json_text.dumps(options).encode())

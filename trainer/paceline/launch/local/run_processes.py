@@ -176,6 +176,8 @@ class RunProcesses:
         for replica in self.replicas:
             replica.process.wait()
             replica.output.drain(2)
+            if replica.held is not None and replica.code() == 0:
+                replica.held.note_success(replica.ordinal, self.spec.world_size)
         for _, _, listener in self._sockets():
             listener.close()
         if (killer := self._orphan_killer) is not None:
@@ -233,7 +235,7 @@ class RunProcesses:
         if (
             worker
             and self.spec.run_policy.keep_progress
-            and (kept := held_stop.prepare(settings, [str(self._private)]))
+            and (kept := held_stop.prepare(settings, [str(self._private)], str(request.saves_folder)))
         ):
             launch |= kept.to_environment()
         if not worker:

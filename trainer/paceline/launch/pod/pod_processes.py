@@ -119,6 +119,10 @@ class PodProcesses:
         for child in self.children:
             child.output.drain(deadline - time.monotonic())
         with self._files:
+            if not self._failed and (spec := self._spec()) is not None:
+                for child in self.children:
+                    if child.held is not None:
+                        child.held.note_success(int(child.name.rpartition("-")[2]), spec.world_size)
             return self._root_cause() if self._failed else None
 
     def _reap(self) -> None:

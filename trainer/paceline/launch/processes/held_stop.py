@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Self
 
 from paceline.base.terminal import script_warnings, standard_streams
+from paceline.keep_progress import saves
 from paceline.keep_progress.stop_folder import PEER_FAILED, VARIABLE, StopFolder, StopSettings, StopStage
 from paceline.launch.processes import tree
 from paceline_core.lifecycle.launch import ProcessSettings
@@ -25,7 +26,7 @@ NOT_TRAINING = "no rank here is in a training loop whose progress can be kept"
 NO_ANSWER = "the ranks have not answered"
 
 
-def prepare(launch: ProcessSettings, parents: Iterable[str]) -> StopSettings | None:
+def prepare(launch: ProcessSettings, parents: Iterable[str], saves_folder: str = "") -> StopSettings | None:
     """Create a worker's folder in the first of `parents` that allows it, and return the settings for its ranks."""
     for parent in parents:
         with suppress(OSError):
@@ -36,6 +37,7 @@ def prepare(launch: ProcessSettings, parents: Iterable[str]) -> StopSettings | N
                 launch.grace * AGREEMENT_SHARE,
                 is_in_pod=launch.uid is not None,
                 stores_working_directory=launch.results is not None and results_policy.is_stored(launch.results),
+                saves=saves_folder,
             )
     standard_streams.say(script_warnings.PREFIX + NO_FOLDER)
     return None
@@ -46,6 +48,7 @@ class HeldStop:
 
     def __init__(self, settings: StopSettings) -> None:
         self._folder = StopFolder(settings.folder)
+        self._attempt = settings.attempt_id
         self._seconds = settings.agreement_seconds
         self._deadline: float | None = None
         self._is_released = False
@@ -58,6 +61,11 @@ class HeldStop:
     def cancel(self) -> None:
         """Let the signal pass at once, and let no save begin, because a process has failed."""
         self._folder.cancel()
+
+    def note_success(self, worker: int, workers: int) -> None:
+        """Note that this worker has exited with 0. Once all have, and none for a stop, the saves are deleted."""
+        if (folder := self._folder.saves()) is not None and self._folder.deadline() is None and not self.is_agreed():
+            saves.note_success(folder, self._attempt, worker, workers)
 
     def is_agreed(self) -> bool:
         """Return True once the ranks stop at an agreed step, which another pod may have asked for."""

@@ -279,10 +279,13 @@ def _keep_progress(ways: dict[str, Callable[[Run], Run]]) -> None:
     """
     inner = ways[TORCH]
     patches: dict[str, Run] = {}
+    seed = _first_seed()
+    importlib.import_module("random").seed(seed)
 
     def start(run: Run, module: ModuleType) -> None:
         inner(run)(module)
         try:
+            module.manual_seed(seed)
             with _own_packages():
                 from paceline.keep_progress._torch import lightning_trainer, transformers_trainer
                 from paceline.keep_progress.keeper import Keeper
@@ -299,8 +302,35 @@ def _keep_progress(ways: dict[str, Callable[[Run], Run]]) -> None:
         if module.__name__ in patches:
             patches[module.__name__](module)
 
+    def seed_numpy(run: Run, module: ModuleType) -> None:
+        run(module)
+        module.seed(seed)
+
     ways[TORCH] = lambda run: partial(start, run)
-    sys.meta_path.insert(0, _LibraryFinder(dict.fromkeys((TRANSFORMERS, *LIGHTNING), lambda run: partial(patch, run))))
+    libraries = dict.fromkeys((TRANSFORMERS, *LIGHTNING), lambda run: partial(patch, run))
+    sys.meta_path.insert(0, _LibraryFinder(libraries | {"numpy.random": lambda run: partial(seed_numpy, run)}))
+
+
+def _first_seed() -> int:
+    """Return the seed of this process's global generators, which holds until the script sets its own.
+
+    Each attempt of a training gives a process the same seed, so that it has the same first weights and data. Other
+    trainings, ranks and commands get other seeds, and so does a command that runs again within one attempt.
+    """
+    import hashlib
+    import json
+
+    settings = json.loads(os.environ[KEEP_PROGRESS])
+    process = [settings["run_id"], os.environ.get("RANK"), os.environ.get("LOCAL_RANK"), sys.argv]
+    name = hashlib.sha256(json.dumps(process).encode()).hexdigest()
+    try:
+        restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+        with open(os.path.join(settings["folder"], f"seed-{name}-{restart}"), "ab", buffering=0) as starts:
+            starts.write(b".")
+            name += str(starts.tell())
+    except OSError:
+        name += os.urandom(8).hex()
+    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:4], "big")
 
 
 def _distributes() -> bool:

@@ -1,5 +1,7 @@
 """Save and restore the totals of `self.log` and torchmetrics in an epoch. Both keep them in private attributes."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Mapping
 from typing import Any

@@ -1,0 +1,154 @@
+"""The folder in which Paceline keeps the saves of one training. Nothing in it is renamed, so it may be on a bucket.
+
+CALL/                     One call of a training loop: its identity, and how many equal calls came before it.
+    began-START           The launches of the ranks that have begun this call.
+    STEP-TOKEN-NUMBER/    One save.
+        checkpoint...     The framework's checkpoint, unless the record names one of the script's own.
+        rank-N.pt         Each rank's fingerprints, and the state that the framework leaves out.
+        record.json       Rank 0 writes it last. A save without a whole record does not count.
+        rejected          Why no attempt may resume from this save.
+succeeded-ATTEMPT-WORKER  The workers that have finished. The last one deletes the folder.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from paceline.base import json_text
+from paceline.base.files import mounts
+from paceline.keep_progress import checkpoint_files
+
+HIDDEN_FOLDER = ".paceline"
+RECORD = "record.json"
+REJECTED = "rejected"
+FORMAT = 2  # Format 1 is that of `released_checkpoints.py`.
+KEPT_SAVES = 2  # Of each call.
+KEPT_CALLS = 16
+
+
+@dataclass(frozen=True)
+class SaveRecord:
+    """The record of one complete save."""
+
+    step: int
+    checkpoint: str  # The path of the framework's checkpoint. That of one of Paceline's own is relative to the save.
+    # `checkpoint_files.describe` of that checkpoint, and of those that the training may load later, by such paths.
+    files: dict[str, dict[str, Any]]
+    is_last: bool  # The call has no step left.
+    format: int = FORMAT
+
+
+class Save(NamedTuple):
+    """A save's folder and its record."""
+
+    folder: Path
+    record: SaveRecord
+
+    @property
+    def checkpoint(self) -> Path:
+        """Return the path of the framework's checkpoint."""
+        return self.folder / self.record.checkpoint
+
+    def problem(self) -> str:
+        """Return why no attempt may resume from this save, or "" if one may. Raises OSError."""
+        files = self.record.files.items()
+        changed = (path for path, each in files if not checkpoint_files.is_intact(self.folder / path, each))
+        return rejection(self.folder) or next((f"{self.folder / path} was changed or deleted" for path in changed), "")
+
+
+def folder_in_pod(output: Path, run: str) -> Path:
+    """Return the training's folder, on the volume to which the script saves, or else in the working directory.
+
+    It is in the topmost folder that can be written, so every attempt finds it, whatever the script calls its own.
+    """
+    output = Path(os.path.realpath(output))
+    top = mounts.volume_of(output) or Path.cwd()
+    folders = [each for each in (*reversed(output.parents), output) if each.is_relative_to(top)]
+    return next((each for each in folders if os.access(each, os.W_OK)), top) / HIDDEN_FOLDER / run
+
+
+def begin_call(folder: Path, identity: str, start: str) -> Path:
+    """Return the folder of the next call with this identity in one launch of the ranks. Raises OSError."""
+    calls = (folder / f"{identity}-{number}" for number in count())
+    call = next(each for each in calls if not (each / f"began-{start}").exists())
+    call.mkdir(parents=True, exist_ok=True)
+    for earlier in call.glob("began-*"):
+        earlier.unlink(missing_ok=True)
+    (call / f"began-{start}").touch()
+    by_age = sorted(
+        calls_in(folder), key=lambda each: max((file.stat().st_mtime for file in each.iterdir()), default=0)
+    )
+    for old in by_age[:-KEPT_CALLS]:
+        shutil.rmtree(old, ignore_errors=True)
+    return call
+
+
+def calls_in(folder: Path) -> list[Path]:
+    """Return the folders of a training's calls."""
+    return [each for each in folder.iterdir() if each.is_dir()]
+
+
+def of_call(call: Path) -> list[Save]:
+    """Return a call's complete saves, newest first. Raises OSError."""
+    return sorted(_complete(call), key=lambda each: (each.record.step, each.record.is_last, each.folder), reverse=True)
+
+
+def part_of(folder: Path, rank: int) -> Path:
+    """Return the file of one rank's part of a save."""
+    return folder / f"rank-{rank}.pt"
+
+
+def commit(folder: Path, step: int, is_last: bool, checkpoint: Path, later: Iterable[str]) -> None:
+    """Record that all ranks have written a save, and delete those that are no longer needed. Raises OSError.
+
+    `later` are the script's checkpoints that the training may yet load.
+    """
+    paths = [checkpoint, part_of(folder, 0), *(Path(each).absolute() for each in later if os.path.exists(each))]
+    names = [str(each.relative_to(folder) if each.is_relative_to(folder) else each) for each in paths]
+    files = {name: checkpoint_files.describe(folder / name, checkpoint_files.names_in(folder / name)) for name in names}
+    save = Save(folder, SaveRecord(step, names[0], files, is_last))
+    (folder / RECORD).write_text(json_text.dumps(asdict(save.record)))
+    older = (each for each in of_call(save.folder.parent) if each.folder != save.folder and not each.problem())
+    kept = [save.folder, *(each.folder for each in older)][:KEPT_SAVES]
+    _, token, number = folder.name.split("-")
+    for other in calls_in(folder.parent):
+        _, other_token, other_number = other.name.split("-")
+        is_later = other_token == token and other_number > number  # Another rank may already be writing it.
+        if other not in kept and not is_later:
+            shutil.rmtree(other, ignore_errors=True)
+
+
+def reject(folder: Path, reason: str) -> None:
+    """Keep every attempt from resuming from a save. Raises OSError."""
+    (folder / REJECTED).write_text(reason)
+
+
+def rejection(folder: Path) -> str:
+    """Return why a save was rejected, or "" if it was not. Raises OSError."""
+    with suppress(FileNotFoundError):
+        return (folder / REJECTED).read_text(errors="replace") or "it was rejected"
+    return ""
+
+
+def note_success(folder: Path, attempt: str, worker: int, workers: int) -> None:
+    """Note that one worker has finished. Once all have in the same attempt, delete the training's folder."""
+    with suppress(OSError):
+        (folder / f"succeeded-{attempt}-{worker}").touch()
+        if all((folder / f"succeeded-{attempt}-{each}").exists() for each in range(workers)):
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.parent.rmdir()
+
+
+def _complete(call: Path) -> Iterator[Save]:
+    for file in call.glob(f"*/{RECORD}"):
+        with suppress(FileNotFoundError, ValueError, TypeError):
+            if (record := SaveRecord(**json.loads(file.read_text()))).format == FORMAT:
+                yield Save(file.parent, record)
