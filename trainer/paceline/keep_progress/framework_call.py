@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from paceline.base import json_text
 from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files, fingerprints, saves
 from paceline.keep_progress._torch import process_group
@@ -111,7 +112,7 @@ class FrameworkCall:
             self._keeper.cannot_keep(OTHER_SIZE.format(own=ranks, size=self._group.size))
             return False
         own = plan_start(self._keeper.settings, self._keeper.calls, describe) if self._group.rank == 0 else None
-        self.plan = StartPlan(*json.loads(process_group.from_first_rank(json.dumps(own))))
+        self.plan = StartPlan(*json.loads(process_group.from_first_rank(json_text.dumps(own))))
         if problem := self.plan.problem or self._check_shared():
             self._keeper.cannot_keep(problem)
             self.plan = StartPlan()

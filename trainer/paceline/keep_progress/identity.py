@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
+from paceline.base import json_text
 from paceline.keep_progress import generators
 from paceline.keep_progress.fingerprints import SCALARS, digest, model_tensors
 from paceline.keep_progress.script_state import own_attributes
@@ -83,7 +84,8 @@ def sample_data(loaders: Callable[[], Sequence[Any]]) -> DataSample:
             torch.set_num_threads(1)  # The parent's thread pool does not exist here.
             samples = [_sample(each) for each in loaders()]
             os.write(
-                writing, json.dumps([digest([each[0] for each in samples]), any(each[1] for each in samples)]).encode()
+                writing,
+                json_text.dumps([digest([each[0] for each in samples]), any(each[1] for each in samples)]).encode(),
             )
         finally:
             os._exit(0)

@@ -258,7 +258,7 @@ def test_tiny_timeout_of_the_script_does_not_make_a_pause_a_stall(monkeypatch, t
 @pytest.mark.parametrize(("allocations", "still_seconds"), [([7, 7, 7], 20.0), ([7, 8, 9], 0.0)])
 def test_rank_that_starts_operators_on_its_device_does_not_stand_still(monkeypatch, allocations, still_seconds):
     monkeypatch.setattr(idle_watch, "time", SimpleNamespace(monotonic=iter([0.0, 10.0, 20.0, 30.0]).__next__))
-    monkeypatch.setattr(idle_watch.Activity, "has_worked", lambda *_: False)
+    monkeypatch.setattr(idle_watch.WorkDetector, "has_worked", lambda *_: False)
     clock = PhaseClock()
     clock.device_allocations = iter(allocations).__next__
     watch = idle_watch.IdleWatch(clock, LoaderSamples(), "node", report_seconds=10)

@@ -114,7 +114,7 @@ class KeptTrainer:
         self._epoch = 0
         self._is_within_epoch = False
         self._last_step = call.plan.step  # For which Trainer has last logged, evaluated and saved.
-        self._running_loss = torch.zeros(())
+        self._running_loss: torch.Tensor | None = None
         self._unlogged_loss: torch.Tensor | None = None
         self._loading = wrappers.enter_context(ExitStack())  # It ends once Trainer has loaded.
 
@@ -152,10 +152,11 @@ class KeptTrainer:
     def loop_state(self) -> dict[str, Any]:
         """Return the position of Trainer's loop and its totals."""
         trainer = self._trainer
+        fields = (each.name for each in dataclasses.fields(trainer.state))
         return {
             "epoch": self._epoch,
             "is_within_epoch": self._is_within_epoch,
-            "state": json.dumps(dataclasses.asdict(trainer.state) | {"stateful_callbacks": None}),
+            "state": {name: getattr(trainer.state, name) for name in fields if name != "stateful_callbacks"},
             "totals": {name: getattr(trainer, name) for name in TOTALS if hasattr(trainer, name)},
             "running_loss": self._running_loss,
             "evaluated": list(getattr(trainer, "_eval_dataloaders", ())),
@@ -255,8 +256,7 @@ class KeptTrainer:
         assert self._call.part is not None
         trainer = self._trainer
         loop = self._call.part.loop
-        saved = json.loads(loop["state"])
-        vars(trainer.state).update({name: value for name, value in saved.items() if name != "stateful_callbacks"})
+        vars(trainer.state).update(loop["state"])
         vars(trainer).update(loop["totals"])
         if hasattr(trainer, "_tr_loss"):
             trainer._tr_loss.copy_(loop["running_loss"])

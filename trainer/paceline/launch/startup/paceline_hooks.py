@@ -322,7 +322,7 @@ def _first_seed() -> int:
 
     settings = json.loads(os.environ[KEEP_PROGRESS])
     process = [settings["run_id"], os.environ.get("RANK"), os.environ.get("LOCAL_RANK"), sys.argv]
-    name = hashlib.sha256(json.dumps(process).encode()).hexdigest()
+    name = hashlib.sha256(ascii(process).encode()).hexdigest()
     try:
         restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         with open(os.path.join(settings["folder"], f"seed-{name}-{restart}"), "ab", buffering=0) as starts:
