@@ -63,6 +63,7 @@ EXACT = {
     "trainer-persistent-workers": job("trainer", "workers, persistent, evaluation", ("stop", 6), ("stop", 9)),
     "lightning": job("lightning", "augmented, average", *STOPS),
     "lightning-two-ranks": job("lightning", "augmented, average, plateau", ("stop", 1), ("stop", 6), ranks=2),
+    "lightning-freezing": job("lightning", "freezing, data module", ("stop", 3), ("stop", 14)),
     "lightning-plateau": job("lightning", "plateau, own generator, epochs", *STOPS),
     "lightning-early-stopping": job("lightning", "early stopping, epochs", ("stop", 8), ("crash", ENDED)),
     "lightning-folds": job("lightning", "folds, dated folder", ("stop", 2, 7)),
@@ -108,6 +109,11 @@ def test_job_that_cannot_resume_exactly_is_warned_before_it_starts_over(tmp_path
     )
     assert reason in kept["warnings"][0]
     assert (kept["rejected"], kept["steps"].count([1, 1])) == ([], 2)
+
+
+def test_last_save_that_fails_on_one_rank_does_not_end_the_job(tmp_path):
+    ((_, kept),) = outcomes(tmp_path, [job("lightning", "no saves, failing save", ranks=2)])
+    assert "the save of step 12 has failed" in kept["warnings"][0]
 
 
 COMMON = ("epochs", "accumulation", "evaluation", "early stopping", "average", "augmented", "own generator")

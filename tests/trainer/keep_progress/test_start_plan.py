@@ -29,7 +29,9 @@ class Starts:
         torch.nn.init.normal_(model[0].weight, generator=torch.Generator().manual_seed(seed))
         loader = DataLoader(TensorDataset(torch.tensor([0.0] * 99 + [label])), batch_size)
         usual = {"learning_rate": 0.1, "logging_steps": 10, "output_dir": "out"}
-        call = CallDescription(model, lambda: [loader], [usual | settings], [self.folder / "out"], None)
+        call = CallDescription(
+            model, lambda: [loader], [identity.deciding_arguments(usual | settings)], [self.folder / "out"], None
+        )
         self.plan = plan_start(
             StopSettings("", "run", str(self.attempt), 1.0, saves=str(self.folder / "own")), 1, lambda: call
         )
@@ -62,6 +64,8 @@ def starts(tmp_path):
         ({"dropout": 0.2}, "settings"),
         ({"learning_rate": 0.2}, "settings"),
         ({"loss_type": "focal"}, "settings"),
+        ({"drop_path_rate": 0.1}, "settings"),
+        ({"metric_for_best_model": "val/loss"}, "settings"),
     ],
 )
 def test_other_training_starts_over_and_is_told_what_differs(starts, change, difference):
@@ -94,6 +98,20 @@ def test_checkpoint_that_has_changed_is_passed_over_and_left_alone(starts, conte
     assert starts.begin() == 1
     assert "checkpoint-2 was changed or deleted; it resumes from step 1" in starts.plan.warning
     assert sorted((starts.folder / "out").iterdir()) == before
+
+
+def test_restart_of_many_calls_keeps_the_save_of_the_stopped_one(starts):
+    for seed in range(1, 21):
+        starts.begin(seed, is_new_attempt=False)
+        starts.save(100 + seed, is_last=seed < 20)
+    assert len(saves.calls_in(starts.folder / "own")) == saves.KEPT_CALLS
+    starts.begin()
+    assert [starts.begin(seed, is_new_attempt=False) for seed in range(1, 21)][-1] == 120
+
+
+def test_data_that_cannot_be_sampled_is_refused():
+    with pytest.raises(ValueError, match="could not read the training data"):
+        identity.sample_data(lambda: [torch.distributed.all_reduce(torch.ones(1))])
 
 
 def test_save_is_unusable_once_its_best_checkpoint_is_overwritten(starts):
@@ -133,7 +151,7 @@ def test_saves_are_deleted_once_all_workers_of_one_attempt_have_succeeded(starts
 def test_every_attempt_in_a_pod_finds_the_same_folder(tmp_path, monkeypatch):
     monkeypatch.setattr("paceline.base.files.mounts.volume_of", lambda _: tmp_path)
     found = {saves.folder_in_pod(tmp_path / name, "run") for name in ("out", "2027-01-01/out", "2027-01-02/out")}
-    assert found == {tmp_path / ".paceline/run"}
+    assert found == {tmp_path / "_paceline/run"}
 
 
 def test_folder_that_cannot_be_written_is_reported_at_the_start(tmp_path):

@@ -38,6 +38,7 @@ from paceline_core.failures import symptoms
 
 FINISH_SECONDS = 120.0  # After its own part of a save, rank 0 waits this long for the other ranks.
 VISIBLE_SECONDS = 65.0  # NFS may remember for 60 s that a file does not exist; see `acdirmax` in nfs(5).
+TRAINED_BYTES = 16  # Of a checkpoint, for each trained value: two copies in float32, and Adam's two moments.
 OTHER_SIZE = (
     "its Trainer has {own} of the job's {size} ranks, so they may train separate models; on a machine without a GPU, "
     "Trainer needs use_cpu=True to train together"
@@ -51,6 +52,7 @@ RANDOM_WORKERS = (
     "its DataLoader has persistent workers that draw random numbers, whose state cannot be saved after the first "
     "epoch; set persistent_workers to False"
 )
+NO_ROOM = "a rank cannot save the finished training in {folder}, which may lack the room"
 UNFINISHED = "no restart resumes from step {step}, because not all ranks have finished their part of its save"
 DELETES = "it deletes {file} from its checkpoints, so a crash loses the steps since the last stop"
 log = logging.getLogger("paceline")
@@ -144,7 +146,8 @@ class FrameworkCall:
     def set_up(self, objects: TrainedObjects, callbacks: Sequence[object], others: Mapping[str, object]) -> None:
         """Note the script's state, once the framework has set the training up and has told the callbacks."""
         with self._unless_unreadable():
-            self.state = KeptState(objects, ScriptState(callbacks, others, objects.model), self.data, self._device)
+            script = ScriptState(callbacks, others, objects.model)
+            self.state = KeptState(objects, script, self.data, self._device, is_alone=self._group.size == 1)
 
     def replay(self, batches: Iterator[Any]) -> None:
         """Read the epoch's batches up to the saved position, and check the last one."""
@@ -194,8 +197,10 @@ class FrameworkCall:
             adapter.delete_old_checkpoints()
         if self._keeper.step_ended():
             self._keeper.save_and_stop(save, step)
-        elif is_last:  # A later call may overwrite or delete the script's own.
-            save()
+        elif is_last and all(process_group.from_all_ranks(self._has_room())):
+            save()  # A later call may overwrite or delete the script's own.
+        elif is_last:
+            self._keeper.cannot_keep(self._problem() or NO_ROOM.format(folder=Path(self.plan.call).parent))
 
     def _save(
         self, adapter: Adapter, step: int, is_last: bool, problem: str, of_script: ScriptCheckpoint | None = None
@@ -245,6 +250,18 @@ class FrameworkCall:
         ]
         self.state.write(saves.part_of(folder, self._group.rank), adapter.loop_state(), now, left_out)
         return ""
+
+    def _has_room(self) -> bool:
+        """Return True if a save should succeed. One that fails may leave the other ranks in its collectives."""
+        if self._problem() or self.state is None:
+            return False
+        with suppress(OSError):
+            sizes = (
+                getattr(each, "ds_numel", each.numel()) * (TRAINED_BYTES if each.requires_grad else each.element_size())
+                for each in self.state.model.parameters()
+            )
+            return os.access(self.plan.call, os.W_OK) and shutil.disk_usage(self.plan.call).free > sum(sizes)
+        return False
 
     def _problem(self) -> str:
         """Return why a restart could not restore this rank's state as it is now, or ""."""

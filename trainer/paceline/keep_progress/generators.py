@@ -60,9 +60,12 @@ def of_data(loaders: Iterable[object]) -> list[Any]:
     return [random, torch.default_generator, *([numpy.random] if numpy else []), *found.values()]
 
 
-def of_device(device: torch.device) -> list[Any]:
-    """Return the global generator of the current accelerator, in a list that is empty for the CPU."""
-    return [] if device.type == "cpu" else [devices.module(device)]
+def of_devices(device: torch.device, is_alone: bool) -> list[Any]:
+    """Return the global generator of a rank's accelerator. A process that trains alone may use all accelerators."""
+    if device.type == "cpu":
+        return []
+    module = devices.module(device)
+    return (is_alone and list(getattr(module, "default_generators", ()))) or [module]
 
 
 def states_of(generators: Sequence[Any]) -> list[Any]:

@@ -26,11 +26,15 @@ from paceline.keep_progress.fingerprints import SCALARS, digest, model_tensors
 from paceline.keep_progress.script_state import own_attributes
 
 SAMPLED_ROWS = 16
+LOADER_SECONDS = 600  # Creating a loader may build a cache, which must not be cut short.
 SAMPLE_SECONDS = 60
-# The names of settings that decide only what is shown or stored, and where.
-NOT_DECIDING = re.compile(
-    r"(^|_)(log|logs|logging|logger|report|dir|dirpath|path|file|folder|output|out|save|hub|push|tqdm|progress|verbose"
-    r"|resume|project|trackio|wandb|debug|token|timeout|local_rank|run_name|run_id|version|pin_memory|time|timestamp)($|_)"
+COLLECTIVES = ("all_gather", "all_gather_object", "all_reduce", "broadcast", "broadcast_object_list")
+NO_SAMPLE = "another process could not read the training data, for example because it is on a GPU"
+# The names of settings that only say where something is stored, or what a run is called.
+LOCATIONS = re.compile(r"(^|_)(dir|dirpath|path|file|folder|run_name|run_id|timestamp|start_time|version)$")
+# The names of a framework's arguments that decide only what is shown or stored.
+ONLY_OUTPUT = re.compile(
+    r"(^|_)(log|logging|report|save|hub|push|tqdm|resume|project|trackio|debug|timeout|local_rank|pin_memory)($|_)"
 )
 
 
@@ -66,8 +70,13 @@ def of_call(model: torch.nn.Module, data: DataSample, settings: Sequence[object]
     )
 
 
+def deciding_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a framework's arguments, without those that decide only what is shown or stored."""
+    return {name: value for name, value in arguments.items() if not ONLY_OUTPUT.search(name)}
+
+
 def sample_data(loaders: Callable[[], Sequence[Any]]) -> DataSample:
-    """Read a few rows of each loader's dataset. Raises OSError.
+    """Read a few rows of each loader's dataset. Raises OSError, or ValueError if they cannot be read.
 
     A forked process reads them, because reading may change the dataset or the generators. It cannot use this
     process's connections, and has its own positions in open files.
@@ -78,23 +87,35 @@ def sample_data(loaders: Callable[[], Sequence[Any]]) -> DataSample:
         pid = os.fork()
     if pid == 0:
         try:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            _isolate(keep=writing)
+            signal.alarm(LOADER_SECONDS)
+            created = loaders()
             signal.alarm(SAMPLE_SECONDS)
-            _detach_descriptors(keep=writing)
-            torch.set_num_threads(1)  # The parent's thread pool does not exist here.
-            samples = [_sample(each) for each in loaders()]
-            os.write(
-                writing,
-                json_text.dumps([digest([each[0] for each in samples]), any(each[1] for each in samples)]).encode(),
-            )
+            digests, draws = zip(*map(_sample, created)) if created else ((), ())
+            os.write(writing, json_text.dumps([digest(digests), any(draws)]).encode())
         finally:
             os._exit(0)
     os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        answer = pipe.readline()
-    with suppress(ChildProcessError):
-        os.waitpid(pid, 0)
-    return DataSample(*json.loads(answer)) if answer else DataSample("unreadable", True)
+    with os.fdopen(reading, "rb", buffering=0) as pipe:
+        with suppress(ChildProcessError):
+            os.waitpid(pid, 0)
+        os.set_blocking(reading, False)  # A process that the dataset has started may keep the pipe open.
+        answer = pipe.read()
+    if not answer:
+        raise ValueError(NO_SAMPLE)
+    return DataSample(*json.loads(answer))
+
+
+def _isolate(keep: int) -> None:
+    """Prepare the forked process, which has neither the parent's threads nor its peers."""
+
+    def refuse(*_: object, **__: object) -> None:
+        raise RuntimeError("this process has no peers")
+
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    _detach_descriptors(keep)
+    torch.set_num_threads(1)
+    vars(torch.distributed).update(dict.fromkeys(COLLECTIVES, refuse), barrier=lambda *_, **__: None)
 
 
 def _sample(loader: Any) -> tuple[str, bool]:
@@ -139,11 +160,11 @@ def _scalars(values: Mapping[Any, Any], depth: int = 2) -> dict[str, Any]:
     """Return the public numbers, flags and words among some named values, also in lists and nested settings."""
     found: dict[str, Any] = {}
     for name, value in values.items():
-        if not isinstance(name, str) or name.startswith("_") or name == "training" or NOT_DECIDING.search(name):
+        if not isinstance(name, str) or name.startswith("_") or name == "training" or LOCATIONS.search(name):
             continue
         items = value if isinstance(value, (list, tuple)) else [value]
         if isinstance(value, (Mapping, argparse.Namespace)) and depth:
             found[name] = _scalars(value if isinstance(value, Mapping) else vars(value), depth - 1)
-        elif all(isinstance(each, (*SCALARS, enum.Enum)) and os.sep not in str(each) for each in items):
+        elif all(isinstance(each, (*SCALARS, enum.Enum)) and not os.path.isabs(str(each)) for each in items):
             found[name] = sorted(map(repr, items)) if all(isinstance(each, str) for each in items) else list(items)
     return dict(sorted(found.items()))

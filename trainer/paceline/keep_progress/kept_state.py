@@ -11,6 +11,7 @@ import torch
 from paceline.keep_progress import fingerprints, generators, plain_values, saves
 from paceline.keep_progress.data_position import DataPosition
 from paceline.keep_progress.script_state import ScriptState
+from paceline_core.backports import zip
 
 CPU = torch.device("cpu")
 NOT_RESTORED = "{name} was not restored{more}"
@@ -28,12 +29,15 @@ class TrainedObjects(NamedTuple):
 class KeptState:
     """The state of one rank, from the beginning of a call on. It is created after the framework has loaded."""
 
-    def __init__(self, objects: TrainedObjects, script: ScriptState, data: DataPosition, device: torch.device) -> None:
+    def __init__(
+        self, objects: TrainedObjects, script: ScriptState, data: DataPosition, device: torch.device, is_alone: bool
+    ) -> None:
         self.script = script
         self.model = objects.model
         self._objects = objects
         self._data = data
         self._device = device
+        self._device_generators = generators.of_devices(device, is_alone)
 
     def write(self, file: Path, loop: Mapping[str, Any], weights: Mapping[str, str], left_out: Collection[str]) -> None:
         """Write this rank's part, given the adapter's plain values, the weights' digests, and the weights to store."""
@@ -48,6 +52,8 @@ class KeptState:
                 _plain_items({key: each for key, each in group.items() if "param" not in key}) for group in groups
             ],
             "schedules": schedules,
+            "trained": {name: each.requires_grad for name, each in tensors.items()},
+            "training": [each.training for each in self.model.modules()],
         }
         part = {
             "digests": self._digests(weights),
@@ -70,6 +76,11 @@ class KeptState:
             groups[index].update(saved)
         for index, scheduler in enumerate(self._objects.schedulers):
             scheduler.load_state_dict(scheduler.state_dict() | part.values["schedules"][index])
+        for name, is_trained in part.values["trained"].items():
+            if name in tensors and tensors[name].requires_grad != is_trained:
+                tensors[name].requires_grad_(is_trained)
+        for module, is_training in zip(self.model.modules(), part.values["training"], strict=True):
+            module.training = is_training
         self.script.load_state_dict(part.script, self._device)
         loaded = self._digests(fingerprints.of_model(self.model))
         if different := [name for name, expected in part.digests.items() if loaded.get(name) != expected]:
@@ -78,7 +89,7 @@ class KeptState:
         generators.set_states(self._generators(), part.values["generators"])
 
     def _generators(self) -> list[Any]:
-        return [*self._data.generators, *generators.of_device(self._device)]
+        return [*self._data.generators, *self._device_generators]
 
     def _digests(self, weights: Mapping[str, str]) -> dict[str, str]:
         _, optimizers, _, scaler = self._objects

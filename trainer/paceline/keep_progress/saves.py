@@ -26,7 +26,7 @@ from paceline.base import json_text
 from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files
 
-HIDDEN_FOLDER = ".paceline"
+POD_FOLDER = "_paceline"  # Trainer uploads nothing to the Hub whose name begins with an underscore.
 RECORD = "record.json"
 REJECTED = "rejected"
 FORMAT = 2  # Format 1 is that of `released_checkpoints.py`.
@@ -72,7 +72,7 @@ def folder_in_pod(output: Path, run: str) -> Path:
     output = Path(os.path.realpath(output))
     top = mounts.volume_of(output) or Path.cwd()
     folders = [each for each in (*reversed(output.parents), output) if each.is_relative_to(top)]
-    return next((each for each in folders if os.access(each, os.W_OK)), top) / HIDDEN_FOLDER / run
+    return next((each for each in folders if os.access(each, os.W_OK)), top) / POD_FOLDER / run
 
 
 def begin_call(folder: Path, identity: str, start: str) -> Path:
@@ -83,10 +83,10 @@ def begin_call(folder: Path, identity: str, start: str) -> Path:
     for earlier in call.glob("began-*"):
         earlier.unlink(missing_ok=True)
     (call / f"began-{start}").touch()
-    by_age = sorted(
-        calls_in(folder), key=lambda each: max((file.stat().st_mtime for file in each.iterdir()), default=0)
-    )
-    for old in by_age[:-KEPT_CALLS]:
+    # A call that this launch has not reached yet may have the save that it will resume from.
+    marks = sorted(folder.glob(f"*/began-{start}"), key=lambda each: each.stat().st_mtime_ns)
+    passed = [each.parent for each in marks if each.parent != call]
+    for old in passed[: max(0, len(calls_in(folder)) - KEPT_CALLS)]:
         shutil.rmtree(old, ignore_errors=True)
     return call
 

@@ -44,6 +44,9 @@ class Script:
         self._incident = incident
         self._stop_folder = stop_folder
 
+    def __getstate__(self):
+        return {}  # A model holds this object's methods, and may be pickled.
+
     def has(self, feature):
         return feature in self.features
 

@@ -1,13 +1,14 @@
 """A Lightning script with optional features, for attempts.py. It never asks to resume."""
 
 import os
+import pickle
 import time
 
 import lightning
 import torch
 from datasets_with_features import Rows, network, training_data
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 
@@ -30,6 +31,16 @@ class Regression(lightning.LightningModule):
         self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
         return loss
 
+    def on_train_epoch_start(self):
+        if self.has("freezing"):
+            self.layers[1].eval()
+            if self.current_epoch == 1:
+                self.layers[0].requires_grad_(False)
+
+    def on_save_checkpoint(self, checkpoint):
+        if self.has("failing save"):
+            checkpoint["unpicklable"] = lambda: None
+
     def validation_step(self, batch):
         self.log("val_loss", self.loss(batch | {"labels": -batch["labels"]}), sync_dist=True)
 
@@ -42,6 +53,21 @@ class Regression(lightning.LightningModule):
             scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, patience=0)
             return [optimizer], [{"scheduler": scheduler, "monitor": "loss"}]
         return [optimizer], [{"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"}]
+
+
+class Data(lightning.LightningDataModule):
+    """A DataModule whose loader's processes unpickle it, and with it the Trainer."""
+
+    def __init__(self, rows):
+        super().__init__()
+        self.rows = rows
+
+    def collate(self, rows):
+        return default_collate(rows)
+
+    def train_dataloader(self):
+        pickle.dumps(self.collate)
+        return DataLoader(self.rows, 4, collate_fn=self.collate)
 
 
 class Average(lightning.Callback):
@@ -94,7 +120,8 @@ def train(script):
             enable_model_summary=False,
         )
         validation = loader(script, Rows(script, 9)) if is_validated else None
-        trainer.fit(model, loader(script, data, shuffle=not script.has("stream")), validation)
+        training = Data(data) if script.has("data module") else loader(script, data, shuffle=not script.has("stream"))
+        trainer.fit(model, training, validation)
         script.step_ended(0)
         script.export("weights", *model.state_dict().values(), *average.weights)
         rate = trainer.optimizers[0].param_groups[0]["lr"]

@@ -20,7 +20,7 @@ from typing import Any
 from paceline.base._torch import compat
 from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.keep_progress import fingerprints
-from paceline.keep_progress._torch.replaced import replaced
+from paceline.keep_progress._torch.replaced import replaced, wrapped
 from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
 from paceline.keep_progress.keeper import LACKS, Keeper
 from paceline.keep_progress.kept_state import TrainedObjects
@@ -119,7 +119,18 @@ class KeptFit:
 
     def write_checkpoint(self, folder: Path) -> Path:
         """Have Lightning save into a folder, and return its checkpoint."""
-        self._save_checkpoint(str(folder / "checkpoint.ckpt"), weights_only=False)
+        errors = []
+
+        def write(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+            try:
+                original(*arguments, **keywords)
+            except Exception as error:  # The other ranks wait in the barrier that follows.
+                errors.append(error)
+
+        with wrapped(self._trainer.strategy, save_checkpoint=write):
+            self._save_checkpoint(str(folder / "checkpoint.ckpt"), weights_only=False)
+        if errors:
+            raise errors[0]
         return folder / "checkpoint.ckpt"
 
     def loop_state(self) -> dict[str, Any]:
@@ -154,8 +165,7 @@ class KeptFit:
             self._removals.popitem()[1]()
 
     def _wrap(self, owner: object, **methods: Callable[..., Any]) -> None:
-        wrapped = {name: partial(each, getattr(owner, name)) for name, each in methods.items()}
-        self._wrappers.enter_context(replaced(owner, **wrapped))
+        self._wrappers.enter_context(wrapped(owner, **methods))
 
     def _begin(self, original: Callable[..., Any], path: Any = None, *arguments: Any) -> None:
         trainer = self._trainer

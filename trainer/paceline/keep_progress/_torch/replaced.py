@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
 
 
@@ -18,6 +20,20 @@ def replaced(owner: object, **attributes: Any) -> Iterator[None]:
     finally:
         for name in attributes:
             setattr(owner, name, before[name]) if name in before else delattr(owner, name)
+
+
+def wrapped(owner: object, **wrappers: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Wrap those of these methods that an object has, within the block. A wrapper's first argument is the original."""
+    present = {name: each for name, each in wrappers.items() if hasattr(owner, name)}
+    return replaced(owner, **{name: _Wrapper(each, getattr(owner, name)) for name, each in present.items()})
+
+
+class _Wrapper(partial):  # type: ignore[type-arg]
+    """A wrapped method. A copy of its object, as a loader's process gets one, has the original method instead."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        (original,) = self.args
+        return partial, (original.__func__, original.__self__) if inspect.ismethod(original) else (original,)
 
 
 def do_nothing(*_: object, **__: object) -> None:

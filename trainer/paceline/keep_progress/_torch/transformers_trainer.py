@@ -20,8 +20,8 @@ from typing import Any
 import torch
 
 from paceline.base._torch import compat
-from paceline.keep_progress import generators
-from paceline.keep_progress._torch.replaced import do_nothing, replaced
+from paceline.keep_progress import generators, identity
+from paceline.keep_progress._torch.replaced import do_nothing, replaced, wrapped
 from paceline.keep_progress.data_position import RECENT
 from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
 from paceline.keep_progress.keeper import LACKS, Keeper
@@ -86,8 +86,8 @@ def _description(trainer: Any) -> CallDescription:
     args = trainer.args
     config = getattr(getattr(trainer.model, "config", None), "__dict__", {})
     settings = [
-        {"world_size": args.world_size, "trainer": type(trainer).__name__},
-        vars(args),
+        {"world_size": args.world_size, "batch_size": args.train_batch_size, "trainer": type(trainer).__name__},
+        identity.deciding_arguments(vars(args)),
         {name: value for name, value in config.items() if name not in SET_BY_SAVING},
         *(getattr(trainer.optimizer, "param_groups", None) or ()),
         getattr(trainer.data_collator, "__dict__", {}),
@@ -119,10 +119,7 @@ class KeptTrainer:
         self._loading = wrappers.enter_context(ExitStack())  # It ends once Trainer has loaded.
 
         def wrap(owner: object, **methods: Callable[..., Any]) -> None:
-            present = {
-                name: partial(each, getattr(owner, name)) for name, each in methods.items() if hasattr(owner, name)
-            }
-            wrappers.enter_context(replaced(owner, **present))
+            wrappers.enter_context(wrapped(owner, **methods))
 
         wrap(trainer, _save_checkpoint=self._save, _maybe_log_save_evaluate=self._after_step)
         wrap(trainer, get_batch_samples=self._get_batches, _init_training_state=self._first_position)
