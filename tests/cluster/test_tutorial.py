@@ -29,7 +29,8 @@ def test_tutorial_job_loses_no_step_to_a_drain(trainings, tmp_path):
         # The test's image has only Paceline's own dependencies, and finds Transformers in this mount.
         user.paceline(submit.replace(" -- ", f" --env PYTHONPATH={MOUNT_POINT} -- ").replace("5000", "600"))
         wait_for(starts, "the first steps")
-        assert re.search(r"latency.*worker-0.* ms.*worker-1", user.paceline(top), re.DOTALL)
+        figures = re.compile(r"latency.*worker-0.* ms.*worker-1", re.DOTALL)
+        wait_for(lambda: figures.search(user.paceline(top)), "the workers' gradient latency")
         try:
             trainings.kubectl(*drain)
         finally:
@@ -43,5 +44,6 @@ def test_tutorial_job_loses_no_step_to_a_drain(trainings, tmp_path):
         assert "Succeeded: " in user.paceline(follow)
         user.paceline(download)
         assert list(user.folder.glob("runs/train-*/out/model.safetensors"))
+        assert not list(user.folder.rglob("_paceline"))  # A success deletes Paceline's saves.
         user.paceline(delete)
         assert re.search(r"train +Succeeded +\w{8} .* 600 ", user.paceline(listing))
