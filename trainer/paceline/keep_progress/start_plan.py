@@ -21,7 +21,7 @@ PARTS = {"weights": "first weights", "data": "data", "settings": "settings"}
 
 
 class CallDescription(NamedTuple):
-    """What an adapter knows about a call before the framework loads anything."""
+    """The facts about a call that an adapter has before the framework loads anything."""
 
     model: torch.nn.Module
     loaders: Callable[[], Sequence[Any]]  # It is called in a forked process.
