@@ -1,4 +1,4 @@
-"""What the two jobs that `keepProgress` has stopped share. They must keep resuming under every later release."""
+"""Helpers for the two jobs that `keepProgress` has stopped, which must resume under every later release."""
 
 import json
 import os
