@@ -28,7 +28,7 @@ from paceline.base.parameters import checksum, trained_parameters
 from paceline.diagnosis.probe import tensor_sizes
 from paceline.diagnosis.probe.model_parameters import ModelParameters, NamedParameter
 from paceline.diagnosis.probe.step_losses import gradient_of
-from paceline.diagnosis.probe.tensor_sizes import Numbers, dense
+from paceline.diagnosis.probe.tensor_sizes import Changes, Numbers, Sample, dense
 from paceline_core.diagnosis.evidence import Parameter
 from paceline_core.diagnosis.parameter_table import Moment, ParameterTable, Values
 
@@ -46,7 +46,7 @@ class _Reading(NamedTuple):
 
     moment: Moment
     step: int
-    numbers: Mapping[str, Numbers]
+    numbers: Mapping[str, Numbers | Changes]
     rows: Mapping[int, Parameter] = {}
     has_gradient: Mapping[int, bool] = {}
 
@@ -55,7 +55,7 @@ class _Update(NamedTuple):
     """The readings so far of an optimizer's step that is still running."""
 
     step: int
-    before: Tensors  # Copies of the sampled values.
+    before: Sample
     gradients: Mapping[str, Numbers] | None = None
     has_gradient: Mapping[int, bool] = {}
 
@@ -130,14 +130,8 @@ class ParameterSamples:
             return
         entries = self._parameters.entries()
         tensors = self._sampled_with(optimizer, entries)
-        after = tensor_sizes.sampled(dense(_by_id(trained_parameters(optimizer))))
-        changes = {
-            key: after[key] - values
-            for key, values in update.before.items()
-            if key in after and (after[key].shape, after[key].device) == (values.shape, values.device)
-        }
-        numbers = _weights(dense(tensors))
-        numbers.update(update.gradients, updates=Numbers(changes, tensor_sizes.root_mean_square))
+        changes = Changes(update.before, Sample(dense(_by_id(trained_parameters(optimizer)))))
+        numbers: dict[str, Numbers | Changes] = {**_weights(dense(tensors)), **update.gradients, "updates": changes}
         self._readings.append(_Reading(Moment.STEP, update.step, numbers, _rows(entries), update.has_gradient))
 
     def step_ended(self, steps: int) -> None:
@@ -179,8 +173,7 @@ class ParameterSamples:
         entries = self._parameters.entries()
         self._read_start(entries, entries.keys() - self._started)
         self._started = set(entries)
-        before = {key: values.clone() for key, values in tensor_sizes.sampled(weights).items()}
-        self._updates[optimizer] = _Update(self._steps + 1, before)
+        self._updates[optimizer] = _Update(self._steps + 1, Sample(weights))
 
     def _sampled_with(self, optimizer: Optimizer, entries: Mapping[int, NamedParameter]) -> Tensors:
         """Return an optimizer's parameters. The first in a round also gets the trainable ones that none holds."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -35,6 +35,50 @@ class Numbers:
         for keys, readback in self._parts:
             numbers.update(zip(keys, readback.wait().tolist(), strict=True))
         return numbers
+
+
+class Sample:
+    """Evenly spaced values of some tensors. They are copied to the host, so that they hold no memory on a device."""
+
+    def __init__(self, tensors: Mapping[int, torch.Tensor]) -> None:
+        kinds: dict[tuple[torch.device, torch.dtype], dict[int, torch.Tensor]] = {}
+        for key, view in sampled(tensors).items():
+            kinds.setdefault((view.device, view.dtype), {})[key] = view
+        self._parts = [
+            ({key: len(view) for key, view in own.items()}, Readback(torch.cat(list(own.values()))))
+            for own in kinds.values()
+        ]
+
+    def is_ready(self) -> bool:
+        """Return True if `read` would return at once."""
+        return all(readback.is_ready() for _, readback in self._parts)
+
+    def read(self) -> dict[int, torch.Tensor]:
+        """Return the values, under the keys of their tensors."""
+        values: dict[int, torch.Tensor] = {}
+        for lengths, readback in self._parts:
+            values.update(zip(lengths, readback.wait().split(list(lengths.values())), strict=True))
+        return values
+
+
+class Changes(NamedTuple):
+    """The root mean square of each tensor's change between two samples."""
+
+    before: Sample
+    after: Sample
+
+    def is_ready(self) -> bool:
+        """Return True if `read` would return at once."""
+        return self.before.is_ready() and self.after.is_ready()
+
+    def read(self) -> dict[int, Any]:
+        """Return the numbers, under the keys of the tensors that both samples have in the same size."""
+        after = self.after.read()
+        return {
+            key: root_mean_square(after[key] - values).item()
+            for key, values in self.before.read().items()
+            if key in after and after[key].shape == values.shape
+        }
 
 
 def dense(tensors: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
