@@ -1,9 +1,12 @@
 """On SIGTERM, the training saves a checkpoint first and loses no step."""
 
+import json
 import os
 import re
 import signal
+import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -11,6 +14,8 @@ from typing import Any
 import pytest
 
 from paceline_core.lifecycle import limits, timeouts
+from paceline_core.lifecycle.launch import ProcessSettings, Role
+from paceline_core.manifest import validation
 from paceline_core.modes import names
 from tests.support import checkpoint_folder
 from tests.support.runs import Outcome, Reference, eventually, manifest
@@ -267,3 +272,31 @@ def test_sigterm_without_checkpoints_saves_nothing(tmp_path: Path) -> None:
     assert outcome.code == 130, outcome.output
     assert TOLD not in outcome.output
     assert not re.search("sav(ed|ing)", outcome.output)
+
+
+AWAITS_SIGTERM = """
+import os, signal, time
+from paceline.training.worker.preemption import Preemption
+from paceline_core.lifecycle.launch import ProcessSettings
+Preemption(ProcessSettings.from_environment(os.environ), lambda: None, lambda: {"step": 23})
+signal.raise_signal(signal.SIGTERM)
+time.sleep(3600)
+"""
+
+
+def test_terminating_worker_records_its_step_while_its_server_is_silent(tmp_path: Path) -> None:
+    message = tmp_path / "termination-log"
+    spec = validation.training(saving("AllReduce", security={"transport": "Insecure"})).spec
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        launch = ProcessSettings(
+            Role.WORKER, 0, "t", "0" * 32, spec, (address,), termination_log=str(message), grace=600
+        )
+        with subprocess.Popen(
+            [sys.executable, "-c", AWAITS_SIGTERM], env=os.environ | launch.to_environment()
+        ) as worker:
+            try:
+                eventually(lambda: message.exists() and message.read_text())
+                assert (json.loads(message.read_text()), worker.poll()) == ({"step": 23}, None)
+            finally:
+                worker.kill()

@@ -51,6 +51,7 @@ class Preemption:
         self._leaving = False
         self._failure: Exception | None = None
         self._released = threading.Event()
+        self._answered = threading.Event()
         self._lock = threading.Lock()  # Orders a normal exit against an exit by the signal.
         self._poller: threading.Thread | None = None
         self._forking = threading.local()
@@ -154,9 +155,14 @@ class Preemption:
             self._launch.name,
             self._launch.end_limit,
         )
+        deadline = time.monotonic() + self._launch.end_limit
+        self._answered.clear()
         self._is_terminating = True
         self._start_polling()
-        return time.monotonic() + self._launch.end_limit
+        # Connecting to a machine without power can take longer than the time that is left until SIGKILL.
+        if not (self._answered.wait(CONNECT_SECONDS) or self._leaving):
+            self._record_last_update()
+        return deadline
 
     def _start_polling(self) -> None:
         if self._poller is None:
@@ -175,19 +181,23 @@ class Preemption:
 
     def _poll_once(self) -> None:
         over, saved = self._client.ending(self._held, self._is_terminating)
+        self._answered.set()
         if over and self._is_terminating:
             self._abort()
             self._end(f"exits; the newest checkpoint is at step {saved}" if saved else "exits: nothing to save")
 
     def _nobody_answers(self, error: Exception) -> None:
         if self._is_terminating:
-            # If the server's node is lost, only the workers know how many updates will be repeated.
-            failure.write_unless_failed(self._last_update(), self._launch.termination_log)
+            self._record_last_update()
             self._end(f"exits: {error}")
         gone = f"{self._launch.control_server} exited after the checkpoint at step {self._held}"
         named = isinstance(error, PacelineError) and error.from_peer
         self._failure = error.with_traceback(None) if named else PeerLost(f"{gone}: {error}")
         self._released.set()
+
+    def _record_last_update(self) -> None:
+        """Write the step to the failure file. If the server's node is lost, only the workers know it."""
+        failure.write_unless_failed(self._last_update(), self._launch.termination_log)
 
     def _end(self, why: str) -> None:
         with self._lock:
