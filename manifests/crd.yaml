@@ -2838,9 +2838,10 @@ spec:
                     type: integer
                   protectFromAutoscalers:
                     type: boolean
-                    description: 'Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter
-                      then also ignores a spot node''s warning, so no checkpoint is saved on it. Default: false with `checkpoint`
-                      or `keepProgress`, and otherwise true.'
+                    description: 'Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter
+                      then also ignores a spot node''s warning, so no checkpoint is saved on it. Default: false with `checkpoint`,
+                      and with `keepProgress` once the job has made a step without the warning ProgressNotKept; otherwise
+                      true.'
             x-kubernetes-validations:
             - rule: '!has(self.parameterServer) || !has(self.topology) && (!has(self.workers.launcher) || self.workers.launcher
                 != ''Command'') || (has(self.topology) ? self.topology : ''AllReduce'') == ''ParameterServer'''

@@ -11,7 +11,7 @@ from typing import Any
 from paceline_core.lifecycle import injection
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.role_templates import ServerResources
-from paceline_operator.decisions import bad_nodes, completion, in_place, resumption, slow_starts
+from paceline_operator.decisions import autoscaler_protection, bad_nodes, completion, in_place, resumption, slow_starts
 from paceline_operator.decisions.decision import Decision, clear
 from paceline_operator.inputs import pod_view
 from paceline_operator.inputs.observed import Observed
@@ -69,7 +69,8 @@ class Applier:
         if decision.remove:
             await self._cluster.delete_training(key, subject.uid)
             return False
-        _, unreleased = await for_each(completion.to_release(observed, decision), lambda p: self._release(key, p))
+        changes = _metadata_changes(subject, observed, decision)
+        _, unreleased = await for_each(changes, lambda change: self._change_metadata(key, *change))
         if unreleased is not None and not isinstance(unreleased, CallFailed):
             raise unreleased
         kill = (*decision.kill, *clear(observed, [item["pod"] for item in earlier if item["pod"] is not None]).kill)
@@ -207,15 +208,14 @@ class Applier:
         else:
             self._links.send_order(key, pod.uid, metadata["annotations"][labels.ORDER])
 
-    async def _release(self, key: Key, pod: Pod) -> None:
-        """Remove the label that prevents the deletion of a pod that has succeeded."""
-        metadata = {"labels": {labels.UNRECORDED: None}}
+    async def _change_metadata(self, key: Key, pod: Pod, metadata: Object) -> None:
+        """Patch a pod's labels or annotations. The training continues if the API server refuses that."""
         try:
             self._cache.record_pod(key, await self._cluster.patch_pod(key.namespace, pod.name, pod.version, metadata))
         except CallFailed as error:
             if error.is_server_side or not error.code:
                 raise
-            log.warning("%s/%s keeps its label %s: %s", key.namespace, pod.name, labels.UNRECORDED, error)
+            log.warning("%s/%s cannot be patched with %s: %s", key.namespace, pod.name, metadata, error)
 
     async def _delete(self, key: Key, pod: Pod, grace: int | None) -> bool:
         """Delete a pod. Return True if it was removed immediately."""
@@ -253,6 +253,15 @@ def _builders(
         )
 
     return builder
+
+
+def _metadata_changes(subject: Subject, observed: Observed, decision: Decision) -> list[tuple[Pod, Object]]:
+    """Return the patches that allow the deletion of pods that have succeeded, or else those for autoscalers."""
+    if released := completion.to_release(observed, decision):
+        return [(pod, {"labels": {labels.UNRECORDED: None}}) for pod in released]
+    if decision.stop or decision.restart or decision.delete:  # A second change of one pod would be a conflict.
+        return []
+    return [(pod, {"annotations": each}) for pod, each in autoscaler_protection.changes(observed, subject.raw)]
 
 
 def _orders(subject: Subject, observed: Observed, decision: Decision, order_key: str) -> list[tuple[Pod, Object]]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import ParamSpec, TypeVar
 
+from paceline_core.diagnosis.health import HealthReason
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest import role_templates
 from paceline_core.story import events, run_ids
@@ -303,8 +304,10 @@ def _with_answer(observed: Observed, servers: Sequence[Pod], progress: TrainingP
     observed = replace(observed, joined=saved is not None or (progress is not None and progress.training))
     if progress is None:
         return observed
+    is_kept = all(each.reason != HealthReason.PROGRESS_NOT_KEPT for each in progress.health)
     return replace(
         observed,
+        keeps_progress=is_kept if progress.all_steps else None,
         replaceable=progress.replaceable,
         reported_at=progress.time_spent.at if progress.time_spent else None,
         servers_end=progress.servers_end,

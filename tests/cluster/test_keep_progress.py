@@ -6,6 +6,7 @@ import shutil
 import pytest
 import torch
 
+from paceline_operator.objects.node_preferences import DO_NOT_EVICT
 from tests.cluster.conftest import (
     IMAGE,
     OWN_ONLY,
@@ -82,6 +83,10 @@ def test_announced_stops_cost_no_step_and_change_no_weight(trainings, tmp_path, 
             if incidents:
                 incidents.pop(0)(trainings)
         assert {pod["spec"]["terminationGracePeriodSeconds"] for pod in trainings.pods(NAME)} == {600}
+        wait_for(
+            lambda: all(DO_NOT_EVICT.keys().isdisjoint(pod["metadata"]["annotations"]) for pod in trainings.pods(NAME)),
+            "the end of its protection from autoscalers",
+        )
         (volume / "slow").unlink()
         control = Job(tmp_path / "control", f"with_trainer steps={STEPS}").run("--stall-timeout=100s")
         status = trainings.wait(NAME)

@@ -8,6 +8,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_operator.inputs.pod_view import ContainerExit, Trouble
 from paceline_operator.objects.node_preferences import DO_NOT_EVICT
+from tests.operator.api import Operator, answer, run, running
 from tests.operator.builders import a_spec, a_subject, built_pod
 from tests.operator.test_in_place import stops
 from tests.operator.test_lost_nodes import Nodes
@@ -33,7 +34,7 @@ def scene_of(**policy):
 def test_pods_get_ten_minutes_unless_the_template_has_a_grace_period(role, grace, expected):
     pod = built_pod(a_subject(keeping(grace)), role, 0, 0, 0)
     assert pod["spec"]["terminationGracePeriodSeconds"] == expected
-    assert DO_NOT_EVICT.keys().isdisjoint(pod["metadata"]["annotations"])
+    assert DO_NOT_EVICT.items() <= pod["metadata"]["annotations"].items()
 
 
 def test_parameter_servers_are_refused_with_the_alternative():
@@ -69,3 +70,30 @@ def test_suspension_is_cut_short_once_a_worker_is_killed():
     scene.change("worker-1", phase="Failed", end=ContainerExit(137), finished=scene.now)
     decision = settle(scene)
     assert ("worker-0" in names(decision), decision.delete_grace) == (True, 30)
+
+
+@pytest.mark.parametrize(
+    ("policy", "own", "while_kept"),
+    [
+        ({}, {}, {}),
+        ({}, {"karpenter.sh/do-not-disrupt": "true"}, {"karpenter.sh/do-not-disrupt": "true"}),
+        ({"protectFromAutoscalers": True}, {}, DO_NOT_EVICT),
+    ],
+)
+def test_pods_are_protected_from_autoscalers_while_progress_is_not_kept(policy, own, while_kept):
+    async def test(api, api_client):
+        async def protection_after(step, **more):
+            api.answer = answer(step, **more)
+            await operator.poll_until_step(step)
+            await operator.reconcile()
+            return dict(api.pods["digits-worker-1"]["metadata"]["annotations"].items() & DO_NOT_EVICT.items())
+
+        operator = Operator(api_client)
+        spec = api.create(strategy="AllReduce", runPolicy={"keepProgress": True, **policy})["spec"]
+        spec["workers"]["template"]["metadata"] = {"annotations": own}
+        await running(api, operator, step=0)
+        assert await protection_after(0) == DO_NOT_EVICT
+        assert await protection_after(1) == while_kept
+        assert await protection_after(2, health=[{"reason": "ProgressNotKept", "message": "why"}]) == DO_NOT_EVICT
+
+    run(test)

@@ -15,6 +15,7 @@ from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.pod_template import SERVER_CONTAINER, TRAINER_CONTAINER
 from paceline_operator.inputs import termination_message
 from paceline_operator.objects import labels
+from paceline_operator.objects.node_preferences import DO_NOT_EVICT
 from paceline_operator.objects.owner_references import is_owned
 
 Object = Mapping[str, Any]
@@ -96,6 +97,7 @@ class Pod:
     has_istio: bool = False
     failed_sidecars: tuple[tuple[str, int], ...] = ()  # Names and exit codes, while the main container runs.
     injection: str = ""  # See labels.INJECTION.
+    eviction_marks: tuple[str, ...] = ()  # The names of its annotations for autoscalers.
     image_digest: str = field(default="", compare=False)  # Of the main container.
     order: Order | None = None  # The latest order to its entrypoint. None if it was not built to restart in place.
     waits: bool = False  # Its processes have ended, as `phase` and `end` describe, but its entrypoint still runs.
@@ -256,6 +258,7 @@ def pod(item: Object) -> Pod:
         failed_sidecars=_failed_sidecars(status) if "running" in main.get("state", {}) else (),
         order=order,
         injection=metadata.get("annotations", {}).get(labels.INJECTION, ""),
+        eviction_marks=tuple(name for name in DO_NOT_EVICT if name in metadata.get("annotations", {})),
         image_digest=sys.intern(main.get("imageID", "")),
     )
 

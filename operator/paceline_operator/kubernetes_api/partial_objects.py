@@ -12,6 +12,7 @@ from typing import Any, TypedDict
 import msgspec
 
 from paceline_operator.objects import labels
+from paceline_operator.objects.node_preferences import DO_NOT_EVICT
 
 Read = Callable[[bytes], Any]  # Raises ValueError.
 
@@ -47,7 +48,13 @@ METADATA = _only(
         labels.TRAINING, labels.ROLE, labels.ORDINAL, labels.ATTEMPT, labels.UNRECORDED, labels.KARPENTER_POOL
     ),
     annotations=_only(
-        labels.INCARNATION, labels.FAILURES, labels.AVOIDED_NODES, labels.EXCLUDED_NODES, labels.ORDER, labels.INJECTION
+        labels.INCARNATION,
+        labels.FAILURES,
+        labels.AVOIDED_NODES,
+        labels.EXCLUDED_NODES,
+        labels.ORDER,
+        labels.INJECTION,
+        *DO_NOT_EVICT,
     ),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]
 )

@@ -18,11 +18,12 @@ def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[
     """Return the template with an anti-affinity preference for the `avoided` nodes, and autoscaler annotations.
 
     The annotations protect the pod from eviction if the run policy calls for that. The template's own values win.
+    With `keepProgress`, they are removed again while the training shows that it can save.
     """
     metadata = template.get("metadata", {})
     protects = spec.run_policy.protect_from_autoscalers
     if protects is None:  # Karpenter sends a protected pod no SIGTERM on a spot node's warning, so it would not save.
-        protects = spec.checkpoint is None and not spec.run_policy.keep_progress
+        protects = spec.checkpoint is None
     protection = DO_NOT_EVICT if protects else {}
     annotations = {**protection, **metadata.get("annotations", {})}
     pod = template["spec"]

@@ -110,7 +110,7 @@ class RunPolicy(Strict):
     )
     protect_from_autoscalers: bool | None = Field(
         default=None,
-        description="Annotate new pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter then "
-        "also ignores a spot node's warning, so no checkpoint is saved on it. Default: false with `checkpoint` or "
-        "`keepProgress`, and otherwise true.",
+        description="Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter then "
+        "also ignores a spot node's warning, so no checkpoint is saved on it. Default: false with `checkpoint`, and "
+        "with `keepProgress` once the job has made a step without the warning ProgressNotKept; otherwise true.",
     )
