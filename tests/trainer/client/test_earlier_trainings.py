@@ -9,6 +9,7 @@ import pytest
 from paceline.client import Script, SpecError, Submission
 from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
+from paceline.keep_progress import saves
 from paceline.launch.results.result_files import PodState
 from paceline.training.checkpoint import manifest
 from tests.support.pod_results import Pod, Pods, contents
@@ -68,6 +69,15 @@ def test_earlier_training_stays_downloadable_after_a_submit_without_resume(user,
     assert user.trains("d4", {}, PodState.SUCCEEDED, resume=True, **options) == {"last.pt": "950"}
     assert user.trains("e5", {"last.pt": "2"}, fresh=True, **options) == {}
     assert (user.downloads("d4"), user.downloads("b2")) == ({"output/last.pt": "950"}, {"output/last.pt": "1"})
+
+
+def test_saves_of_keep_progress_get_a_mount_outside_the_shared_folder(user, monkeypatch):
+    worker, _ = pods_of(user.api.submit(user.submission, storage=URL, keep_progress=True, **SHARED))
+    mounts = {each["mountPath"]: each for each in worker["spec"]["containers"][0]["volumeMounts"]}
+    mounted = user.volume / mounts[str(saves.OWN_MOUNT)]["subPath"]
+    monkeypatch.setattr(saves, "OWN_MOUNT", mounted)
+    output = user.volume / "mine/results/shared/files/output"
+    assert saves.folder_in_pod(output, "run") == user.volume / "mine/results/shared/progress/run"
 
 
 def test_copied_folder_becomes_a_shared_one_but_not_the_reverse(user):

@@ -132,12 +132,14 @@ def _parser() -> argparse.ArgumentParser:
     script_options.add_run_policy(run)
     script_options.add(run, in_cluster=False)
     run.set_defaults(command=_run, extra="trainer")
-    check = commands.add_parser("check-resume", help="test whether a script resumes exactly, by killing short runs")
-    check.add_argument("file", type=_given, metavar="FILE", help="a script (.py) or a DistributedTraining in YAML")
+    check = commands.add_parser("check-resume", help="test whether a script resumes exactly, by disturbing short runs")
+    script_options.add_file(check, _given, "a script (.py) or a DistributedTraining in YAML")
+    kept = "stop and resume an unmodified script or a command, as with runPolicy.keepProgress"
+    check.add_argument("--keep-progress", action="store_true", default=None, help=kept)
     steps = f"stop each run after this many optimizer steps (default: {CHECKED_STEPS})"
     check.add_argument("--steps", type=script_options.count, default=CHECKED_STEPS, metavar="N", help=steps)
     script_options.add(check, in_cluster=False)
-    check.set_defaults(command=_check_resume, extra="trainer")
+    check.set_defaults(command=_check_resume, extra="trainer", storage=None, checkpoint_every=None, stall_timeout=None)
     parser.set_defaults(submit_parser=cluster_options.add(commands, _given))
     doctor = commands.add_parser("doctor", help="check the GPUs, the driver and the collectives with short trainings")
     doctor.add_argument("--workers", type=int, metavar="N", help="worker processes (default: one per GPU, at least 2)")
@@ -313,8 +315,14 @@ def _run(options: argparse.Namespace) -> int:
 
 def _check_resume(options: argparse.Namespace) -> int:
     from paceline.cli.resume_check.command import check_resume
+    from paceline.launch.local.preflight import Request
 
-    return check_resume(options.file, _manifest_text(options), options.steps, _timeouts())
+    if options.words:
+        options.file = Path(scripts.program_of(options.words))
+    text = _with_options(_manifest_text(options), options)
+    training = manifest.one(text, options.file)
+    request = Request(options.file, text, training, Path(), timeouts=_timeouts(), is_typed=bool(options.words))
+    return check_resume(request, options.steps)
 
 
 def _manifest_text(options: argparse.Namespace) -> str:

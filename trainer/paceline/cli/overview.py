@@ -5,8 +5,8 @@ import argparse
 GROUPS = {
     "everyday commands": ("run", "submit", "list", "describe", "logs", "top", "report", "download"),
     "managing a training": ("validate", "suspend", "resume", "delete"),
-    "finding a fault": ("observe", "stacks", "doctor"),
-    "with Paceline's own launcher": ("trace", "profile", "explain", "checkpoint", "check-resume"),
+    "finding a fault": ("observe", "stacks", "check-resume", "doctor"),
+    "with Paceline's own launcher": ("trace", "profile", "explain", "checkpoint"),
     "setting up": ("completion",),
 }
 EXAMPLES = """examples:

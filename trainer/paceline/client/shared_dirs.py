@@ -9,7 +9,8 @@ from pathlib import PurePosixPath
 from paceline.client import code_delivery, pod_settings
 from paceline.client.pod_settings import Object
 from paceline.client.storage import Location
-from paceline.launch.results.result_files import SHARED_FILES
+from paceline.keep_progress.saves import OWN_MOUNT
+from paceline.launch.results.result_files import SHARED_FILES, SHARED_PROGRESS
 from paceline_core.errors import SpecError
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
 from paceline_core.manifest.results_policy import FOLDER
@@ -54,6 +55,9 @@ def mount(document: Object) -> None:
     for folder in folders:
         sub_path = str(place.path / FOLDER / SHARED_FILES / folder)
         pod_settings.mount(workers, trainer, place.claim, str(directory / folder), {"subPath": sub_path})
+    if (document["spec"].get("runPolicy") or {}).get("keepProgress"):  # Its saves stay out of the script's folders.
+        sub_path = str(place.path / FOLDER / SHARED_PROGRESS)
+        pod_settings.mount(workers, trainer, place.claim, str(OWN_MOUNT), {"subPath": sub_path})
     for container in workers.get("initContainers") or ():
         if container["name"] == code_delivery.NAME:  # Otherwise root would own the folders above the mounts.
             container["command"] += [str(directory / folder).replace("$", "$$") for folder in folders]
@@ -62,7 +66,7 @@ def mount(document: Object) -> None:
 def unmount(document: Object) -> None:
     """Undo `mount`. Raises SpecError."""
     trainer = pod_settings.trainer_of(document)
-    endings = tuple(f"/{FOLDER}/{SHARED_FILES}/{folder}" for folder in of(document))
+    endings = (f"/{FOLDER}/{SHARED_PROGRESS}", *(f"/{FOLDER}/{SHARED_FILES}/{folder}" for folder in of(document)))
     pod_settings.remove(trainer, "volumeMounts", lambda each: each.get("subPath", "").endswith(endings))
 
 

@@ -110,6 +110,11 @@ class StopAgreement:
             self._changed.wait_for(lambda: self._verdict is not None)
             return self._verdict == GO
 
+    def await_offer(self, seconds: float) -> None:
+        """Wait until a stop has been requested and this rank has offered its next step."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._offer is not None, seconds)
+
     def close(self) -> None:
         """End the thread, because the training loop has ended."""
         self._is_closed.set()
@@ -156,6 +161,7 @@ class StopAgreement:
         deadline = self._folder.deadline() or time.monotonic() + self._seconds
         with self._changed:
             self._offer = self._steps + 1
+            self._changed.notify_all()
         self._publish_offer(self._offer)
         has_arrived = False
         while not store.check([VERDICT]):

@@ -25,6 +25,7 @@ from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.keep_progress._torch import process_group
 from paceline.keep_progress.agreement import RankGroup, StopAgreement
+from paceline.keep_progress.checked_steps import CheckedSteps
 from paceline.keep_progress.stop_folder import VARIABLE, StopFolder, StopSettings, StopStage
 from paceline_core.diagnosis.script_progress import WARNING_LENGTH, Keeping
 
@@ -71,6 +72,8 @@ class Keeper:
         self._agreement: StopAgreement | None = None
         self._group: RankGroup | None = None  # That of the agreement.
         self._warning = ""
+        if (checked := CheckedSteps.from_environment(os.environ)) is not None:
+            on_any_step(lambda *_: None, partial(self._record_for_check, checked))
         on_any_step(lambda *_: None, self._optimizer_stepped)
         atexit.register(self._end_agreement)
         os.register_at_fork(after_in_child=self._forked)
@@ -156,6 +159,10 @@ class Keeper:
     def _report(self, is_stopping: bool = False) -> None:
         if (measured := self._measured()) is not None:
             measured.report_keeping(Keeping(is_stopping, self._warning[:WARNING_LENGTH]))
+
+    def _record_for_check(self, checked: CheckedSteps, optimizer: Optimizer, *_: Any) -> None:
+        if checked.record(optimizer, process_group.current().rank) and self._agreement is not None:
+            self._agreement.await_offer(RELEASE_SECONDS)  # Short steps would otherwise end before the stop arrives.
 
     def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
         if self._is_in_framework or threading.current_thread() is not threading.main_thread():

@@ -27,6 +27,7 @@ from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files
 
 POD_FOLDER = "_paceline"  # Trainer uploads nothing to the Hub whose name begins with an underscore.
+OWN_MOUNT = Path("/mnt/paceline-progress")  # Pods with `--shared-dir` have it, because they mount no whole volume.
 RECORD = "record.json"
 REJECTED = "rejected"
 FORMAT = 2  # Format 1 is that of `released_checkpoints.py`.
@@ -69,6 +70,8 @@ def folder_in_pod(output: Path, run: str) -> Path:
 
     It is in the topmost folder that can be written, so every attempt finds it, whatever the script calls its own.
     """
+    if os.access(OWN_MOUNT, os.W_OK):
+        return OWN_MOUNT / run
     output = Path(os.path.realpath(output))
     top = mounts.volume_of(output) or Path.cwd()
     folders = [each for each in (*reversed(output.parents), output) if each.is_relative_to(top)]

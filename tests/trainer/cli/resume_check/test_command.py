@@ -1,5 +1,7 @@
 """`paceline check-resume` on real scripts."""
 
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -8,6 +10,7 @@ import pytest
 
 from tests.support.runs import environment, manifest, write
 from tests.support.script_edits import edited
+from tests.trainer.keep_progress.jobs import SCRIPTS, TORCHRUN
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -52,11 +55,11 @@ for step, x in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.r
 """
 
 
-def check(folder, *arguments):
+def check(folder, *arguments, temporary=None):
     return subprocess.run(
         [sys.executable, "-P", "-m", "paceline.cli", "check-resume", *map(str, arguments)],
         cwd=folder,
-        env=environment() | {"TMPDIR": str(folder)},
+        env=environment() | {"TMPDIR": str(temporary or folder)},
         capture_output=True,
         text=True,
     )
@@ -141,7 +144,7 @@ def test_plain_ddp_script_is_rejected(tmp_path):
     (tmp_path / "train.py").write_text(f"import torch\ntorch.distributed.init_process_group('gloo')\n{ddp}")
     done = check(tmp_path, "train.py", "--workers", 1)
     assert done.returncode == 2, done.stdout + done.stderr
-    assert "tests scripts that use paceline.distribute() or an integration" in done.stderr
+    assert "add --keep-progress" in done.stderr
 
 
 def test_unsavable_state_is_named(tmp_path):
@@ -182,3 +185,40 @@ def test_state_that_only_a_save_hook_keeps_is_found(tmp_path):
     done = check(tmp_path, "train.py")
     assert done.returncode == 1, done.stdout + done.stderr
     assert "all restarted: worker-0 does not print its last line, 'total 12'" in done.stdout
+
+
+def check_kept(folder, script, *options):
+    shutil.copytree(SCRIPTS, folder / "job")
+    before = sorted(os.listdir(folder / "job"))
+    done = check(folder / "job", "--keep-progress", *options, "--", *TORCHRUN, *script.split(), temporary=folder)
+    assert sorted(set(os.listdir(folder / "job")) - {"__pycache__"}) == sorted(set(before) - {"__pycache__"})
+    return done
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "expected"),
+    [
+        ("plain_loop.py", [], "the tensors in 1 of its files"),
+        ("with_trainer.py unseeded", ["--workers=2"], "stopped after step 6 and resumed: exact"),
+        ("with_trainer.py steps=1000", ["--steps=10"], "The runs stopped after 10 steps"),
+        ("with_lightning.py", [], "no step was repeated"),
+    ],
+    ids=["handler", "trainer", "long", "lightning"],
+)
+def test_command_that_keeps_its_progress_passes(tmp_path, script, options, expected):
+    done = check_kept(tmp_path, script, *options)
+    assert (done.returncode, expected in done.stdout) == (0, True), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("plain_loop.py no-handler", "has no SIGTERM handler"),
+        ("plain_loop.py forgets", "after step 7, the weights differ"),
+        ("with_trainer.py forgets", "was not restored"),
+    ],
+    ids=["no handler", "forgotten optimizer", "failed load"],
+)
+def test_command_that_loses_its_progress_fails(tmp_path, script, expected):
+    done = check_kept(tmp_path, script)
+    assert (done.returncode, expected in done.stdout) == (1, True), done.stdout + done.stderr

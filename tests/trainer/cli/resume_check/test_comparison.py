@@ -8,8 +8,9 @@ import yaml
 from paceline.cli.resume_check.command import checkpoint_step
 from paceline.cli.resume_check.comparison import DifferingPart, StableResults, different_end, first_different_step
 from paceline.cli.resume_check.trials import TrialRun, Trials
+from paceline.launch.local.preflight import Request
 from paceline.training.recovery.check_files import CheckPlan, KeptValue, StepRecord
-from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest import validation
 from tests.support.runs import manifest
 
 
@@ -114,4 +115,5 @@ def test_last_record_of_a_repeated_step_wins(tmp_path):
 )
 def test_settings_that_are_never_exact_are_replaced(spec, changes):
     written = yaml.safe_dump(manifest(["python", "train.py"], **spec))
-    assert Trials(Path("training.yaml"), written, Timeouts(), print).changes == changes
+    request = Request(Path("training.yaml"), written, validation.training(yaml.safe_load(written)), Path())
+    assert Trials(request, print).changes == changes

@@ -19,7 +19,8 @@ done = 0
 if os.path.exists("latest.pt"):
     done, weights, state = torch.load("latest.pt")
     model.load_state_dict(weights)
-    optimizer.load_state_dict(state)
+    if "forgets" not in WORDS:
+        optimizer.load_state_dict(state)
 wrapped = torch.nn.parallel.DistributedDataParallel(model)
 for step in range(done + 1, 13):
     optimizer.zero_grad()

@@ -3,6 +3,7 @@
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -15,19 +16,19 @@ from paceline.cli.resume_check.comparison import (
     different_end,
     first_different_step,
 )
-from paceline.cli.resume_check.trials import TrialRun, Trials
+from paceline.cli.resume_check.kept_progress import MIRROR, KeptProgressCheck
+from paceline.cli.resume_check.trials import LONGEST, TrialRun, Trials
+from paceline.launch.local.preflight import SAVES, Request
 from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
 from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline.training.recovery.check_files import UNCALLED_HOOKS, CheckPlan
 from paceline.training.recovery.run_record import DIFFERS
 from paceline_core.errors import SpecError
-from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.resource import MAX_COUNT
 
 FAILED = 1
 LEAST_STEPS = 10
 STEPS_AFTER_CHECKPOINT = 4  # The fewest that leave room for a kill, and for a step after it.
-LONGEST = 2000  # Characters printed per line.
 TRACEBACK_LINES = 20
 AGAIN = "undisturbed again"
 CONTINUED = "finished run continued"
@@ -52,13 +53,13 @@ class Disturbance:
 
 
 class ResumeCheck:
-    """One check of a script, whose runs get subfolders of `folder`."""
+    """One check of a script, whose runs get subfolders of the request's folder."""
 
-    def __init__(self, file: Path, written: str, max_steps: int, timeouts: Timeouts, folder: Path) -> None:
-        self._start = time.monotonic()
-        self._trials = Trials(file, written, timeouts, self._show)
+    def __init__(self, request: Request, max_steps: int, show: Callable[[str], None]) -> None:
+        self._show = show
+        self._trials = Trials(request, show)
         self._max_steps = max_steps
-        self._folder = folder
+        self._folder = request.folder
         last = self._trials.world_size - 1
         self._disturbances = [
             *(Disturbance(f"worker-{victim} killed", victim) for victim in sorted({0, last})),
@@ -173,10 +174,6 @@ class ResumeCheck:
     def _folder_of(self, name: str) -> Path:
         return self._folder / name.replace(" ", "-")
 
-    def _show(self, text: str) -> None:
-        """Show progress on standard error, so that standard output holds only the verdicts."""
-        standard_streams.say(printable(f"[{time.monotonic() - self._start:3.0f} s] {text}", LONGEST))
-
 
 def checkpoint_step(reference: TrialRun) -> int:
     """Return the step at which to save a checkpoint before the kill.
@@ -189,12 +186,19 @@ def checkpoint_step(reference: TrialRun) -> int:
     return max(middle, in_second_epoch) if in_second_epoch + STEPS_AFTER_CHECKPOINT <= reference.steps else middle
 
 
-def check_resume(file: Path, written: str, max_steps: int, timeouts: Timeouts) -> int:
-    """Check the manifest's script and return the exit code. Raises SpecError or KeyboardInterrupt."""
+def check_resume(request: Request, max_steps: int) -> int:
+    """Check the job in a temporary folder, and return the exit code. Raises SpecError or KeyboardInterrupt."""
+    start = time.monotonic()
+
+    def show(text: str) -> None:
+        """Show progress on standard error, so that standard output holds only the verdicts."""
+        standard_streams.say(printable(f"[{time.monotonic() - start:3.0f} s] {text}", LONGEST))
+
+    check = KeptProgressCheck if request.training.spec.run_policy.keep_progress else ResumeCheck
     if max_steps < LEAST_STEPS:
         raise SpecError([f"--steps {max_steps}: the check needs at least {LEAST_STEPS} steps"])
     with tempfile.TemporaryDirectory(prefix="paceline-check-") as name:
-        if ResumeCheck(file, written, max_steps, timeouts, Path(name)).is_exact():
+        if check(replace(request, folder=Path(name)), max_steps, show).is_exact():
             return 0
         _keep_only_logs(Path(name))
         _print(f"The logs of the runs are in {Path(name).rename(tempfile.mkdtemp(prefix='paceline-check-'))}")
@@ -203,7 +207,7 @@ def check_resume(file: Path, written: str, max_steps: int, timeouts: Timeouts) -
 
 def _keep_only_logs(folder: Path) -> None:
     """Remove the checkpoints and weights of the runs so far, which are as large as the model."""
-    for checkpoints in list(folder.glob(f"*/run/{FOLDER}")):
+    for checkpoints in [*folder.glob(f"*/run/{FOLDER}"), *folder.glob(f"*/run-0/{SAVES}"), *folder.glob(f"*/{MIRROR}")]:
         shutil.rmtree(checkpoints, ignore_errors=True)
     for weights in list(folder.rglob("*.safetensors")):
         weights.unlink()

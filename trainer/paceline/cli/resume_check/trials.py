@@ -5,7 +5,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from paceline.base import manifest
@@ -20,7 +19,6 @@ from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline.training.recovery.check_files import CheckPlan, KeptValue, Records
 from paceline_core import modes
 from paceline_core.errors import SpecError
-from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest import validation
 from paceline_core.manifest.launcher import COMMAND
 from paceline_core.result import Failure, Result
@@ -28,10 +26,10 @@ from paceline_core.spec import SERVERS_FIELD
 
 PROGRESS_SECONDS = 10.0
 KEPT_LINES = 1000
+LONGEST = 2000  # Characters printed per line.
 NEEDS_DISTRIBUTE = (
     "the script trains through torch.distributed, as with DDP or FSDP, and so saves and resumes by itself; "
-    "check-resume tests scripts that use paceline.distribute() or an integration. Test this one with `paceline run "
-    "--kill`"
+    "add --keep-progress to check how it resumes after a stop, or test its own checkpoints with `paceline run --kill`"
 )
 # Settings under which no script resumes exactly, and those that would keep the runs from being made.
 INEXACT_FIELDS = (("workers", "minReplicas"), ("workers", "onLoss"), ("gradients", "encoding"))
@@ -76,8 +74,8 @@ class QuietDisplay(Display):
         self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
 
     def note(self, text: str) -> None:
-        """Show a note, such as that of a replacement, but not the advice on how to resume an interrupted run."""
-        if "--resume" not in text:
+        """Show a note, such as that of a replacement, but no advice on how to stop or resume an interrupted run."""
+        if "--resume" not in text and "Ctrl-C" not in text:
             self._show(f"  {text}")
 
     def waits(self) -> None:
@@ -108,19 +106,18 @@ class Trials:
     `changes` lists the settings that were changed for these runs. The constructor raises SpecError.
     """
 
-    def __init__(self, file: Path, written: str, timeouts: Timeouts, show: Callable[[str], None]) -> None:
-        self._file = file
-        self._timeouts = timeouts
+    def __init__(self, request: Request, show: Callable[[str], None]) -> None:
+        self._file = file = request.file
+        self._timeouts = request.timeouts
         self._show = show
-        original = manifest.one(written, file).spec
+        original = request.training.spec
         if original.runs_command:
-            raise SpecError([f"{file}: the check needs Paceline's checkpoints, which {COMMAND} does not have"])
-        self._document = copy.deepcopy(manifest.document(written, file))
+            raise SpecError([f"{file}: with {COMMAND}, the check needs runPolicy.keepProgress; add --keep-progress"])
+        self._document = copy.deepcopy(manifest.document(request.written, file))
         spec = self._document["spec"]
         self.world_size = original.world_size
         self.changes = [f"without {'.'.join(path)}" for path in INEXACT_FIELDS if _remove(spec, *path)]
-        for path in OBSTACLES:
-            _remove(spec, *path)
+        remove_obstacles(spec)
         if not original.knobs.waits_for_all or original.knobs.local is not None:
             self.changes.append(f"with {modes.WITHOUT_SERVERS} instead of {original.mode}")
             spec.pop(SERVERS_FIELD, None)
@@ -156,6 +153,12 @@ class Trials:
         return TrialRun(
             plan.records(), display.ending, plan.kill_marker.exists(), display.save_error, kept, [*display.output]
         )
+
+
+def remove_obstacles(spec: dict[str, Any]) -> None:
+    """Remove the settings that would keep the check's runs from being made."""
+    for path in OBSTACLES:
+        _remove(spec, *path)
 
 
 def _remove(spec: dict[str, Any], section: str, field: str) -> bool:

@@ -37,6 +37,7 @@ from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
 # Socket purposes, named after their command-line options.
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 LISTEN = "port"
 METRICS = "metrics-port"
 WRITE_HINT = "set TMPDIR to a folder with free space"
@@ -378,7 +379,7 @@ class Interrupts:
 
     def __enter__(self) -> Self:
         """Install handlers that count signals. Ignored signals stay ignored, as under nohup or in a background job."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in STOP_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 self._before[number] = signal.signal(number, self._count)
         return self

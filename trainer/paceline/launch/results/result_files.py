@@ -36,6 +36,7 @@ CLOSED = "closed"  # No later training resumes the one that has this file.
 ROUNDS = "rounds"
 SHARED = "shared"
 SHARED_FILES = f"{SHARED}/files"
+SHARED_PROGRESS = f"{SHARED}/progress"  # The saves of `runPolicy.keepProgress`.
 EARLIER = "paceline/attempt-"  # The start of the names under which earlier versions are downloaded.
 UID = re.compile(r"[0-9a-f-]{1,64}")
 POD = re.compile(r"(worker|ps)-\d+")

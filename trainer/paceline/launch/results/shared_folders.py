@@ -18,7 +18,7 @@ from paceline.base.terminal.text import size_text
 from paceline.launch.results import file_sync, restorable_files, result_files
 from paceline.launch.results.captured_files import Captured
 from paceline.launch.results.pod_messages import USE_SHARED_DIR, TransferLog
-from paceline.launch.results.result_files import SHARED, SHARED_FILES, Index, Listed, ResultFile, Uid
+from paceline.launch.results.result_files import SHARED, SHARED_FILES, SHARED_PROGRESS, Index, Listed, ResultFile, Uid
 from paceline.launch.results.working_directory import WorkingDirectory, may_leave_the_pod
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
 
@@ -67,6 +67,7 @@ def prepare(results: str, resumed: str, folders: Sequence[str]) -> None:
     store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(known.folders, run)))
     for folder in folders:
         Path(results, SHARED_FILES, folder).mkdir(parents=True, exist_ok=True)
+    Path(results, SHARED_PROGRESS).mkdir(exist_ok=True)
     if resumed and (new := tuple(f"{folder}/" for folder in folders if folder not in known.folders)):
         _take_over_copies(store, resumed, new)
     store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(tuple(folders), run)))
