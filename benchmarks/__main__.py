@@ -63,6 +63,7 @@ ON_REQUEST = (
     "restart in place",
     "injection",
     "incidents",
+    "incidents with rare saves",
     "gpu",
     "gpu overhead",
     "gpu truth",
@@ -73,7 +74,8 @@ ON_REQUEST = (
 
 def module_of(name: str) -> ModuleType:
     """Import one benchmark, so that the packages which only the others need may be missing."""
-    path = "operator_speed" if name == "operator" else re.sub("[ -]", "_", name.replace("gpu ", "gpu."))
+    dotted = name.replace("gpu ", "gpu.").replace("incidents with ", "incidents.")
+    path = "operator_speed" if name == "operator" else re.sub("[ -]", "_", dotted)
     return import_module(f"benchmarks.{path}")
 
 

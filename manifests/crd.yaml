@@ -2799,6 +2799,13 @@ spec:
                       after any restart, or deliver SIGTERM to a script''s own handler in the same step on all ranks. Default:
                       false.'
                     type: boolean
+                  extraSaveSeconds:
+                    maximum: 315360000
+                    minimum: 0
+                    type: number
+                    description: 'With `keepProgress`, the seconds after which Paceline saves a Trainer or Lightning script
+                      that has not saved; 0 turns these saves off. Default: as often as costs 1% of the time, but at most
+                      every 30 s.'
                   restartStrategy:
                     description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
                       all pods. Default: InPlace.'
@@ -3066,6 +3073,9 @@ spec:
                   onPodDisk:
                     type: boolean
                     description: Whether that save is on a disk that is deleted with its pod.
+                  saveCost:
+                    type: number
+                    description: The share of the time for which the latest saves have paused the training.
                 required:
                 - steps
                 - since
@@ -3298,6 +3308,9 @@ spec:
                   firstChecksum:
                     type: string
                     description: A checksum of a few of the weights with which it began.
+                  firstBatch:
+                    type: string
+                    description: A checksum of its first batch.
                   saves:
                     type: array
                     description: The script's latest saves, by which a resume is recognized.
@@ -3311,6 +3324,15 @@ spec:
                         checksum:
                           type: string
                           description: A checksum of a few of its weights.
+                        nextBatch:
+                          type: string
+                          description: A checksum of the next batch, unless that began a pass over the data.
+                        nextLoss:
+                          type: number
+                          description: The loss of the next step.
+                        nextRate:
+                          type: number
+                          description: The learning rate of the next step.
                       required:
                       - step
                       - checksum

@@ -56,21 +56,29 @@ def _jobset_controller(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _cluster() -> Iterator[Trainings]:
-    """Add the nodes, an image with a C++ compiler and JobSet to the cluster, and yield a namespace."""
+def cluster(nodes: Sequence[str], image: str) -> Iterator[None]:
+    """Add the nodes, with an image, and JobSet to the cluster."""
     with tempfile.TemporaryDirectory() as name, API.running(), _jobset_controller(Path(name)):
-        Path(name, "Dockerfile").write_text(WITH_COMPILER)
-        images("add", name, systems.IMAGE)
+        if image == systems.IMAGE:
+            Path(name, "Dockerfile").write_text(WITH_COMPILER)
+            images("add", name, image)
         try:
             with ThreadPoolExecutor() as pool:
-                list(pool.map(lambda node: control("node", "add", node, systems.IMAGE), NODES))
-            with temporary_namespace("incidents") as trainings:
-                enforce = "pod-security.kubernetes.io/enforce=privileged"  # For the hostPath volume.
-                kubectl("label", "namespace", trainings.namespace, enforce, "--overwrite")
-                yield trainings
+                list(pool.map(lambda node: control("node", "add", node, image), nodes))
+            yield
         finally:
-            for node in NODES:
+            for node in nodes:
                 control("node", "remove", node)
+
+
+@contextmanager
+def namespace() -> Iterator[Trainings]:
+    """Yield a new namespace whose pods may mount a hostPath volume."""
+    with temporary_namespace("incidents") as trainings:
+        kubectl(
+            "label", "namespace", trainings.namespace, "pod-security.kubernetes.io/enforce=privileged", "--overwrite"
+        )
+        yield trainings
 
 
 def measure(plan: Plan, repeats: int) -> Results:
@@ -79,7 +87,7 @@ def measure(plan: Plan, repeats: int) -> Results:
     The plan runs twice, with half of the repeats each time, so that a drift of the machine's speed hits every system.
     """
     results = defaultdict[tuple[Workload, str, str], list[Loss | None]](list)
-    with _cluster() as trainings:
+    with cluster(NODES, systems.IMAGE), namespace() as trainings:
         for share, (workload, system, incidents) in product((repeats - repeats // 2, repeats // 2), plan):
             each = [incident for incident in incidents for _ in range(share)]
             for incident, loss in zip(each, trials.measure(system, workload, each, trainings), strict=True):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.cluster.conftest import IMAGE as PLAIN_IMAGE
 from tests.cluster.conftest import training
 from tests.support.cluster_nodes import SAFE
 
@@ -14,7 +15,6 @@ NODES = ("node21", "node22", "node23")  # Two workers and a spare.
 IMAGE = "localhost/paceline-with-compiler:1"
 AGENT = "in-place-restart-agent"
 HANG_SECONDS = 15  # Paceline's stall timeout, and the timeout of the collectives under JobSet.
-STEP_SECONDS = 0.2
 PACELINE = "Paceline"
 IN_PLACE = "JobSet, in place"
 RECREATE = "JobSet, recreating"
@@ -23,15 +23,22 @@ MAX_INT32 = 2**31 - 1
 
 @dataclass(frozen=True)
 class Workload:
-    """One script. Each fault comes halfway between two of its saves."""
+    """One script, and the nodes that it may use."""
 
     name: str
     script: str
     save_steps: int
+    fault_steps: tuple[int, ...]  # After a save.
+    step_seconds: float = 0.2
+    frozen_bytes: int = 0  # With those, the script is not compiled, and its volume is slow.
+    nodes: tuple[str, ...] = NODES
+    extra_save_seconds: float | None = None
 
 
-PLAIN = Workload("Plain loop", "plain.py", 20)
-TRAINER = Workload("Trainer", "with_trainer.py", 100)
+PLAIN = Workload("Plain loop", "plain.py", 20, (10,))
+TRAINER = Workload("Trainer", "with_trainer.py", 100, (50,))
+LARGE = Workload("Trainer with 500 MB", "with_trainer.py", 500, (62, 187, 312, 437), 0.5, 500_000_000)
+SLOW_VOLUME = "slow_volume.so"
 
 
 def manifests(system: str, workload: Workload, folder: Path, moves_from_nodes: bool) -> list[Object]:
@@ -53,12 +60,12 @@ def _add_variables(template: Object, values: Mapping[str, object]) -> None:
 
 
 def _template(workload: Workload, folder: Path) -> Object:
-    allowed = {"key": "kubernetes.io/hostname", "operator": "In", "values": list(NODES)}
+    allowed = {"key": "kubernetes.io/hostname", "operator": "In", "values": list(workload.nodes)}
     apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"job": NAME}}}
     required = "requiredDuringSchedulingIgnoredDuringExecution"
     container = {
         "name": "trainer",
-        "image": IMAGE,
+        "image": PLAIN_IMAGE if workload.frozen_bytes else IMAGE,
         "command": ["torchrun", f"/shared/{workload.script}"],
         "env": [],
         "volumeMounts": [{"name": "shared", "mountPath": "/shared"}],
@@ -73,7 +80,9 @@ def _template(workload: Workload, folder: Path) -> Object:
         },
     }
     template = {"metadata": {"labels": {"job": NAME}}, "spec": pod}
-    settings = {"STEP_SECONDS": STEP_SECONDS, "SAVE_STEPS": workload.save_steps, "OMP_NUM_THREADS": 1}
+    settings = {"STEP_SECONDS": workload.step_seconds, "SAVE_STEPS": workload.save_steps, "OMP_NUM_THREADS": 1}
+    if workload.frozen_bytes:
+        _add_variables(template, {"FROZEN_BYTES": workload.frozen_bytes, "LD_PRELOAD": f"/shared/{SLOW_VOLUME}"})
     _add_variables(template, {**settings, "PYTHONPATH": "/mnt/venv-packages", "NODE": {"fieldPath": "spec.nodeName"}})
     return template
 
@@ -81,7 +90,7 @@ def _template(workload: Workload, folder: Path) -> Object:
 def _of_paceline(workload: Workload, template: Object, moves_from_nodes: bool) -> Object:
     policy: Object = {"stallTimeoutSeconds": HANG_SECONDS, "backoffLimit": 100}
     policy |= {} if moves_from_nodes else {"maxAvoidedNodes": 0}
-    policy |= {"keepProgress": True} if workload is TRAINER else {}
+    policy |= {} if workload is PLAIN else {"keepProgress": True, "extraSaveSeconds": workload.extra_save_seconds}
     manifest: Object = training(NAME, [], workers=2, strategy="AllReduce", **policy)
     manifest["spec"]["workers"] |= {"launcher": "Command", "template": template}
     manifest["spec"]["record"] = {"to": "/shared/record"}

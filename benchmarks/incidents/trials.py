@@ -2,10 +2,12 @@
 
 import json
 import shutil
+import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +15,7 @@ from typing import TypeVar
 
 from benchmarks.controllers import PROGRAMS
 from benchmarks.incidents import systems
-from benchmarks.incidents.systems import IN_PLACE, NAME, NODES, PACELINE, Workload
+from benchmarks.incidents.systems import IN_PLACE, NAME, PACELINE, Workload
 from tests.cluster.conftest import API, Trainings, kubectl
 from tests.support.cluster_nodes import Step, control
 
@@ -26,6 +28,7 @@ GPU_FAULT = "GPU fault"
 START_SECONDS = 300
 RECOVERY_SECONDS = 150
 SETTLE_STEPS = 25  # A job trains for at least this long between a recovery and the next fault.
+KUBELETS = threading.Lock()  # Jobs that run side by side share nodes.
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
 
@@ -52,20 +55,30 @@ class Job:
         self._steps: list[Step] = []
         self._read_bytes = 0
 
-    def suffer(self, incident: str) -> Loss | None:
-        """Cause an incident, and return its cost, or None if the job has not recovered in time."""
+    def undisturbed(self, count: int) -> tuple[list[Step], set[int]]:
+        """Return the first steps of rank 0, and those after which Paceline has recorded a save."""
+        saves = set()
+        while len(steps := [each for each in self._read_steps() if each.rank == 0]) < count:
+            saves |= {int(each.parent.name.split("-")[0]) for each in self._folder.glob("_paceline/*/*/*/record.json")}
+            assert not steps or time.time() < steps[-1].time + START_SECONDS, f"{self._system}: the job has stopped"
+            time.sleep(1)
+        return steps[:count], saves
+
+    def suffer(self, incident: str, offset: int) -> Loss | None:
+        """Cause an incident `offset` steps after a save. Return its cost, or None unless the job recovers in time."""
         latest = self._await(lambda steps: steps[-1] if steps else None, START_SECONDS)
         assert latest is not None, f"{self._system}: the job has not started"
         period = self._workload.save_steps
-        due = period // 2
+        due = offset
         while due < max(period, latest.number + SETTLE_STEPS):
             due += period
         node = self._await(lambda steps: _first(steps, lambda s: s.rank == 1 and s.time >= latest.time), START_SECONDS)
         assert node is not None, f"{self._system}: the job has stopped"
         before = {step.process for step in self._steps}
+        repeating = 2 * offset * self._workload.step_seconds
         with ExitStack() as repairs:
             check = self._cause(incident, due, node.node, repairs)
-            return self._await(lambda steps: check() or _loss(steps, before), RECOVERY_SECONDS)
+            return self._await(lambda steps: check() or _loss(steps, before), RECOVERY_SECONDS + repeating)
 
     def _cause(self, incident: str, due: int, node: str, repairs: ExitStack) -> Callable[[], None]:
         """Cause an incident after the step `due`. Return a function to call while the job recovers."""
@@ -87,7 +100,7 @@ class Job:
     def _await(self, find: Callable[[list[Step]], T | None], seconds: float) -> T | None:
         deadline = time.monotonic() + seconds
         while (found := find(self._read_steps())) is None and time.monotonic() < deadline:
-            time.sleep(0.05)
+            time.sleep(0.1)
         return found
 
     def _read_steps(self) -> list[Step]:
@@ -144,6 +157,9 @@ def running(system: str, workload: Workload, trainings: Trainings, moves_from_no
         folder = Path(name)
         shutil.copytree(Path(__file__).with_name("scripts"), folder, dirs_exist_ok=True)
         shutil.copy(PROGRAMS / systems.AGENT, folder)
+        if workload.frozen_bytes:
+            compiler = ["gcc", "-O2", "-shared", "-fPIC", "-o", systems.SLOW_VOLUME, "slow_volume.c"]
+            subprocess.run(compiler, cwd=folder, check=True)
         folder.chmod(0o777)
         (folder / "steps").touch()
         (folder / "steps").chmod(0o666)
@@ -165,17 +181,18 @@ def measure(system: str, workload: Workload, incidents: list[str], trainings: Tr
         with running(system, workload, trainings, moves_from_nodes=is_of_node) as job:
             while left:
                 incident = left.pop(0)
-                loss = job.suffer(incident)
+                loss = job.suffer(incident, workload.fault_steps[0])
                 print(f"{workload.name}: {system}: {incident}: {loss}", file=sys.stderr, flush=True)
                 yield loss
                 if loss is None or {incident, *left[:1]} & {POWER_LOSS, GPU_FAULT}:
                     break
                 if system == IN_PLACE:
-                    _reset_backoff()
+                    reset_backoff(workload.nodes)
 
 
-def _reset_backoff() -> None:
+def reset_backoff(nodes: Iterable[str]) -> None:
     """Restart the kubelets, which otherwise delay a container's second restart within ten minutes by 10 s or more."""
-    for node in NODES:
-        control("node", "stop-kubelet", node)
-        control("node", "start-kubelet", node)
+    with KUBELETS:
+        for node in nodes:
+            control("node", "stop-kubelet", node)
+            control("node", "start-kubelet", node)

@@ -105,6 +105,29 @@ TWO_OPTIMIZERS = edited(
         UPDATE: f"{UPDATE}    second.step()\n",
     },
 )
+# An epoch has 25 steps, so each save is within one. The resume skips the batches, but restores no random state.
+LOADER = edited(
+    LOOP,
+    {
+        "model = network()": "model = nn.Sequential(network(), nn.Dropout(0.2))\n"
+        "loader = torch.utils.data.DataLoader(torch.randn(200, 4), 8)\n"
+        "batches = (batch for epoch in range(9) for batch in loader)\n"
+        "wrapped = nn.parallel.DistributedDataParallel(model)",
+        "while step <": "for _ in range(step):\n    next(batches)\nwhile step <",
+        "model(torch.randn(8, 4, device=DEVICE))": "wrapped(next(batches))",
+    },
+)
+AUGMENTED = edited(LOADER, {"wrapped(next(batches))": "wrapped(next(batches) + torch.randn(8, 4))"})
+DATA_AGAIN = edited(LOADER, {"for _ in range(step):": "for _ in ():"})
+SHUFFLED_EPOCHS = edited(DATA_AGAIN, {"torch.randn(200, 4), 8)": "torch.randn(80, 4), 8, shuffle=True)"})
+LOAD = "part.load_state_dict(saved[name])"
+HALF_PRECISION = edited(LOADER, {'step = saved["step"]': 'step = saved["step"]\n    model.bfloat16().float()'})
+FIRST_WEIGHTS = edited(LOADER, {LOAD: f"part is model or {LOAD}"})
+ONE_LAYER_LOST = edited(LOADER, {'step = saved["step"]': 'step = saved["step"]\n    model[0][2].bias.data.fill_(-5)'})
+SCHEDULE_AGAIN = edited(
+    with_scheduler(LOOP, "torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)"),
+    {"while step <": "optimizer.param_groups[0]['lr'] = 0.01\nwhile step <"},
+)
 WEIGHTS_ONLY = edited(LOOP, {PARTS: "parts = dict(model=model)"})
 FINE_TUNING = edited(
     LOOP,

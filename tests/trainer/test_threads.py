@@ -135,6 +135,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("diagnosis/observe/rank.py", "self._end_if_lingering"),  # in command/test_incidents.py
     ("diagnosis/observe/start_watch.py", "self._run"),  # in observe/test_start.py
     ("keep_progress/agreement.py", "self._run"),  # in test_agreement.py
+    ("keep_progress/extra_saves.py", "run"),  # in test_extra_saves.py
     ("training/worker/script_end.py", "_watch"),  # in test_script_end.py
     ("training/backends/parameter_server/replication/replica_sender.py", "self._run"),
     ("training/worker/preemption.py", "self._run"),

@@ -25,7 +25,7 @@ from paceline_core.manifest.pod_template import (
 )
 from paceline_core.manifest.record_policy import RecordPolicy
 from paceline_core.manifest.results_policy import Results
-from paceline_core.manifest.run_policy import KEEPING_GRACE_SECONDS, KEEPING_NEEDS_RING, RunPolicy
+from paceline_core.manifest.run_policy import KEEPING_GRACE_SECONDS, KEEPING_NEEDS_RING, SAVES_NEED_KEEPING, RunPolicy
 from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Open, Strict
 from paceline_core.strategies import DEFAULT, STRATEGIES
 
@@ -454,6 +454,8 @@ class TrainingSpec(Strict):
             problems.append(STRAGGLERS_NEED_CHECKPOINT)
         if self.run_policy.keep_progress and not self.ring:
             problems.append(KEEPING_NEEDS_RING)
+        if self.run_policy.extra_save_seconds and not self.run_policy.keep_progress:
+            problems.append(SAVES_NEED_KEEPING)
         if problems:
             raise ValueError("; ".join(problems))
         return self

@@ -1,4 +1,4 @@
-"""An ordinary Trainer script with torch.compile. With RESUME, it asks Trainer to resume from its last checkpoint.
+"""An ordinary Trainer script. With RESUME, it asks Trainer to resume from its last checkpoint.
 
 It does not use `enable_jit_checkpoint`. In a drain, that leaves a checkpoint without weights, which fails each restart.
 """
@@ -22,6 +22,7 @@ class RecordSteps(TrainerCallback):
 
 if "COLLECTIVE_TIMEOUT" in os.environ:  # On CPUs, Trainer ignores its own `ddp_timeout`.
     torch.distributed.init_process_group("gloo", timeout=timedelta(seconds=faults.COLLECTIVE_TIMEOUT))
+frozen_values = int(os.environ.get("FROZEN_BYTES", "0")) // 4
 output = faults.SHARED / "output"
 output.mkdir(exist_ok=True)
 set_seed(0)
@@ -32,11 +33,15 @@ arguments = TrainingArguments(
     max_steps=1_000_000,
     save_steps=faults.SAVE_STEPS,
     per_device_train_batch_size=2,
-    torch_compile=True,
+    torch_compile=not frozen_values,
     ddp_find_unused_parameters=False,
     use_cpu=True,
     report_to=[],
     disable_tqdm=True,
 )
-trainer = Trainer(GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[RecordSteps()])
+model = GPT2LMHeadModel(config)
+model.frozen = torch.nn.ParameterList(
+    torch.ones(1 << 22) for _ in range(round(frozen_values / (1 << 22)))
+).requires_grad_(False)
+trainer = Trainer(model, arguments, train_dataset=data, callbacks=[RecordSteps()])
 trainer.train(resume_from_checkpoint=get_last_checkpoint(output) if "RESUME" in os.environ else None)

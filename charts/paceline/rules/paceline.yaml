@@ -408,7 +408,7 @@ groups:
         # A training may well recover from a spike of its loss.
         expr: |
           max by (namespace, training) (
-            paceline_server_health_warning{reason!~"LossSpike|StartedOver|OptimizerNotRestored|SaveOnPodDisk|ProgressNotKept|SaveTooSlow"} == 1
+            paceline_server_health_warning{reason!~"LossSpike|StartedOver|OptimizerNotRestored|ResumeDiffers|SaveOnPodDisk|ProgressNotKept|SaveTooSlow"} == 1
             or paceline_training_condition{condition="Unhealthy", status="True"} == 1
           )
         labels: {severity: warning}
@@ -425,7 +425,7 @@ groups:
         # The operator's condition outlives the pods, and the server's series also exists for an observed job.
         expr: |
           max by (namespace, training) (
-            paceline_server_health_warning{reason=~"StartedOver|OptimizerNotRestored"} == 1
+            paceline_server_health_warning{reason=~"StartedOver|OptimizerNotRestored|ResumeDiffers"} == 1
             or paceline_training_condition{condition="ProgressLost", status="True"} == 1
           )
         labels: {severity: warning}
@@ -433,8 +433,8 @@ groups:
           summary: >-
             {{ with $labels.namespace }}{{ . }}/{{ end }}{{ $labels.training }} has lost its work in a restart.
           description: >-
-            Its script started over, or restored its weights without its optimizer's state. It will do so again at each
-            restart. The condition ProgressLost says what was lost, and how to resume.
+            Its script started over, or restored only a part of its state. It will do so again at each restart.
+            The condition ProgressLost says what was lost, and how to resume.
           runbook_url: docs/runbooks/PacelineProgressLost.md
 
       - alert: PacelineServerSaturated

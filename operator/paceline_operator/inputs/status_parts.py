@@ -105,6 +105,9 @@ class UnsavedWork:
     since: Annotated[Time, "When that save ended, or when this attempt made its first step."]
     last_save: Annotated[int | None, "The step of that save. Absent if none was seen, although one may exist."] = None
     on_pod_disk: Annotated[bool, "Whether that save is on a disk that is deleted with its pod."] = False
+    save_cost: Annotated[float | None, "The share of the time for which the latest saves have paused the training."] = (
+        None
+    )
 
 
 @dataclass(frozen=True)

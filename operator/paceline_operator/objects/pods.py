@@ -13,7 +13,7 @@ from paceline_core.lifecycle import command_variables, default_variables, device
 from paceline_core.lifecycle import in_place as contract
 from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.injection import Injection
-from paceline_core.lifecycle.launch import NEWEST, PREFIX, ProcessSettings, Role, servers_of
+from paceline_core.lifecycle.launch import LIMITED_DISK, NEWEST, PREFIX, ProcessSettings, Role, servers_of
 from paceline_core.manifest import cluster_rules, quantity, record_policy, results_policy, role_templates, validation
 from paceline_core.manifest.cluster_rules import LINK_PORT, RESULTS_VOLUME, SHARED_MEMORY_VOLUME, TLS_VOLUME, WIRE_PORT
 from paceline_core.manifest.pod_template import GPU, GRACE_SECONDS, SERVER_CONTAINER, TRAINER_CONTAINER
@@ -295,6 +295,8 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Pro
         extra[results_policy.POLICY] = policy.replace("$", r"\u0024")  # Kubernetes would expand $(NAME) and $$.
     if role is Role.WORKER and subject.spec.run_policy.keep_failed_pods_seconds:
         extra[contract.KEEPS_FAILED] = "1"
+    if role is Role.WORKER and subject.spec.run_policy.keep_progress and _has_limited_disk(subject.raw):
+        extra[LIMITED_DISK] = "1"
     # The coordinator of a command stores nothing, and keeps its steps for the workers to fetch.
     is_relayed = subject.spec.runs_command and role is Role.COORDINATOR
     if subject.record and not is_relayed:
@@ -321,6 +323,13 @@ def _launch(subject: Subject, role: Role, attempt: int, mounts: set[str]) -> Pro
         rendezvous=_rendezvous(subject) if subject.spec.runs_command else "",
         extra=extra,
     )
+
+
+def _has_limited_disk(raw: Mapping[str, Any]) -> bool:
+    pod = raw["workers"]["template"]["spec"]
+    folders = (each.get("emptyDir", {}) for each in pod.get("volumes", ()))
+    limits = named(pod, TRAINER_CONTAINER).get("resources", {}).get("limits", {})
+    return "ephemeral-storage" in limits or any("sizeLimit" in each and not each.get("medium") for each in folders)
 
 
 def _rendezvous(subject: Subject) -> str:

@@ -158,6 +158,12 @@ UNSAVED_STEPS = Metric(
     (*TRAINING, "save"),
 )
 UNSAVED_SECONDS = Metric("paceline_training_unsaved_seconds", G, "Time since that save.", (*TRAINING, "save"))
+SAVE_COST = Metric(
+    "paceline_training_save_cost_ratio",
+    G,
+    "Share of the time for which the latest saves of a measured script have paused its training.",
+    (*TRAINING, "save"),
+)
 
 # All trainings together.
 FINISHED = Metric(

@@ -100,6 +100,8 @@ def _unsaved(work: UnsavedWork | None, now: float) -> Iterator[Series]:
         save = "none_seen" if work.last_save is None else "pod_disk" if work.on_pod_disk else "seen"
         yield metrics.UNSAVED_STEPS, (save,), work.steps
         yield metrics.UNSAVED_SECONDS, (save,), max(0.0, now - work.since)
+        if work.save_cost is not None:
+            yield metrics.SAVE_COST, (save,), work.save_cost
 
 
 def series(uid: str, status: Status) -> Iterator[Series]:

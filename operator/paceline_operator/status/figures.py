@@ -44,7 +44,7 @@ def _unsaved(report: TimeSpent | None, before: UnsavedWork | None) -> UnsavedWor
     since = max(0.0, report.at - work.seconds)
     if before is not None and abs(before.since - since) < DELIVERY_SECONDS and before.last_save == work.last_save:
         since = before.since  # Each report gives a slightly different time, which would cause a write.
-    return UnsavedWork(work.steps, since, work.last_save, work.is_on_pod_disk)
+    return UnsavedWork(work.steps, since, work.last_save, work.is_on_pod_disk, work.save_cost)
 
 
 def _finding(finding: BriefFinding) -> StatusFinding:

@@ -76,8 +76,8 @@ def test_saves_of_keep_progress_get_a_mount_outside_the_shared_folder(user, monk
     mounts = {each["mountPath"]: each for each in worker["spec"]["containers"][0]["volumeMounts"]}
     mounted = user.volume / mounts[str(saves.OWN_MOUNT)]["subPath"]
     monkeypatch.setattr(saves, "OWN_MOUNT", mounted)
-    output = user.volume / "mine/results/shared/files/output"
-    assert saves.folder_in_pod(output, "run") == user.volume / "mine/results/shared/progress/run"
+    output = user.volume / "mine/train/results/shared/files/output"
+    assert saves.folder_in_pod(output, "run") == user.volume / "mine/train/results/shared/progress/run"
 
 
 def test_copied_folder_becomes_a_shared_one_but_not_the_reverse(user):

@@ -25,10 +25,12 @@ def job(framework, features, *incidents, ranks=1):
     }
 
 
-def outcomes(folder, jobs):
+def outcomes(folder, jobs, prefix=(), variables=None):
     """Run the jobs, check that each has its control's results, and yield what the control and the kept job have done."""
-    command = [sys.executable, str(SCRIPTS / "attempts.py"), *map(json.dumps, jobs)]
-    done = subprocess.run(command, cwd=folder, env=runs.environment(), capture_output=True, text=True)
+    command = [*prefix, sys.executable, str(SCRIPTS / "attempts.py"), *map(json.dumps, jobs)]
+    done = subprocess.run(
+        command, cwd=folder, env=runs.environment() | (variables or {}), capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
     for each, line in zip(jobs, done.stdout.splitlines(), strict=True):
         control, kept = json.loads(line).values()
@@ -132,7 +134,9 @@ def generated_job(chance):
     features -= {"no saves"} if "early stopping" in features else set()
     calls = 2 if features & {"folds", "stages"} else 1
     places = sorted((chance.randint(1, calls), chance.randint(1, 17)) for _ in range(2))
-    incidents = [(chance.choice(["stop", "crash"]), call, step) for call, step in places]
+    features |= chance.choice([set(), set(), {"extra saves"}, {"extra saves", "slow volume"}])
+    kinds = ["stop", "crash", *(["copy", "write"] if "extra saves" in features else [])]
+    incidents = [(chance.choice(kinds), call, step) for call, step in places]
     return job(
         framework,
         ", ".join(sorted(features)),
@@ -148,6 +152,6 @@ def test_generated_jobs_keep_the_contract(tmp_path):
     for each, (control, kept) in zip(jobs, outcomes(tmp_path, jobs), strict=True):
         if not kept["warnings"]:
             resumed += 1
-            assert kept["steps"] == control["steps"] or any(kind == "crash" for kind, *_ in each["incidents"]), each
+            assert kept["steps"] == control["steps"] or any(kind != "stop" for kind, *_ in each["incidents"]), each
     print(f"{resumed} of {len(jobs)} jobs have resumed without a warning")
     assert resumed >= 0.9 * len(jobs)

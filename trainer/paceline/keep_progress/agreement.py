@@ -54,11 +54,11 @@ class RankGroup(NamedTuple):
         """Return the pause between two polls of the store while ranks are waiting."""
         return POLL_SECONDS + self.size * SECONDS_A_RANK
 
-    def meet(self, name: str, seconds: float) -> bool:
+    def meet(self, name: str, seconds: float, canceled: threading.Event | None = None) -> bool:
         """Count this rank under a name, and wait for at most `seconds`. Return True once all ranks are counted."""
         deadline = time.monotonic() + seconds
         count = self.store.add(PREFIX + name, 1)
-        while count < self.size and time.monotonic() < deadline:
+        while count < self.size and time.monotonic() < deadline and not (canceled and canceled.is_set()):
             time.sleep(self.poll_seconds)
             count = self.store.add(PREFIX + name, 0)
         return bool(count >= self.size)

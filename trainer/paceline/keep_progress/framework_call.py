@@ -3,7 +3,7 @@
 An adapter tells this module about each *boundary*, which is a point between two steps at which the framework has
 logged, evaluated and saved all that was due. Every save belongs to a boundary, and a resume returns to exactly that
 point. If the script has written a checkpoint at that step, the save refers to it. Otherwise, before a stop and at the
-end of the call, the framework writes one into Paceline's folder.
+end of the call, the framework writes one into Paceline's folder. It also does when `extra_saves.py` asks for that.
 
 If a load or its check fails, the process holds a mixture of states. It then marks the save as rejected and ends with
 `SaveRejected`, so that a new process tries the save before, or begins as the script asks.
@@ -17,7 +17,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -29,6 +29,7 @@ from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files, fingerprints, saves
 from paceline.keep_progress._torch import process_group
 from paceline.keep_progress.data_position import DataPosition
+from paceline.keep_progress.extra_saves import ExtraSaves, checkpoint_bytes
 from paceline.keep_progress.keeper import Keeper
 from paceline.keep_progress.kept_state import KeptState, RankPart, TrainedObjects
 from paceline.keep_progress.script_state import ScriptState
@@ -38,7 +39,6 @@ from paceline_core.failures import symptoms
 
 FINISH_SECONDS = 120.0  # After its own part of a save, rank 0 waits this long for the other ranks.
 VISIBLE_SECONDS = 65.0  # NFS may remember for 60 s that a file does not exist; see `acdirmax` in nfs(5).
-TRAINED_BYTES = 16  # Of a checkpoint, for each trained value: two copies in float32, and Adam's two moments.
 OTHER_SIZE = (
     "its Trainer has {own} of the job's {size} ranks, so they may train separate models; on a machine without a GPU, "
     "Trainer needs use_cpu=True to train together"
@@ -101,7 +101,9 @@ class FrameworkCall:
         self._unreadable = ""
         self._saves = 0
         self._boundaries = 0
+        self._step: int | None = None  # Of the latest boundary.
         self._pending: ScriptCheckpoint | None = None
+        self._extra: ExtraSaves  # It exists once `begin` has returned True.
 
     @property
     def checkpoint(self) -> str | None:
@@ -115,6 +117,7 @@ class FrameworkCall:
             return False
         own = plan_start(self._keeper.settings, self._keeper.calls, describe) if self._group.rank == 0 else None
         self.plan = StartPlan(*json.loads(process_group.from_first_rank(json_text.dumps(own))))
+        self._extra = ExtraSaves(self._keeper, Path(self.plan.call))
         if problem := self.plan.problem or self._check_shared():
             self._keeper.cannot_keep(problem)
             self.plan = StartPlan()
@@ -165,6 +168,7 @@ class FrameworkCall:
             if self.state is None:
                 raise ValueError(self._unreadable)
             self.state.restore(self.part)
+        self._step = self.plan.step
         self.part = None
 
     def script_saved(self, path: Path | None, step: int) -> None:
@@ -187,6 +191,7 @@ class FrameworkCall:
             adapter.delete_old_checkpoints()
             return
         self._boundaries += 1
+        self._step = step
         if self._boundaries == 1 and (early := self._problem()):
             self._keeper.cannot_keep(early)
         problem = RANDOM_WORKERS if has_old_workers and self.plan.is_data_random and not is_last else ""
@@ -201,20 +206,57 @@ class FrameworkCall:
             save()  # A later call may overwrite or delete the script's own.
         elif is_last:
             self._keeper.cannot_keep(self._problem() or NO_ROOM.format(folder=Path(self.plan.call).parent))
+        else:
+            self._save_extra_if_due(adapter, step, problem)
+
+    def end(self, adapter: Adapter, error_type: type[BaseException] | None, *_: object) -> None:
+        """Clean up when the framework's call returns or raises. No boundary follows the script's last saves."""
+        self._extra.supersede()
+        if error_type is None:
+            adapter.delete_old_checkpoints()
+        elif self._step is not None and issubclass(error_type, Exception):
+            saves.note_failure(Path(self.plan.call), self._step, self._keeper.settings.start)
+
+    def _save_extra_if_due(self, adapter: Adapter, step: int, problem: str) -> None:
+        model = self.state.model if self.state else None
+        if (parent := self._extra.is_due(model, lambda: not (problem or self._problem()))) is None or model is None:
+            return
+        folder = self._next_folder(step)
+        later = adapter.later_checkpoints()
+        name = Path()
+
+        def write(written: Path) -> str:
+            nonlocal name
+            checkpoint, failure = self._write(adapter, written, step, "", None)
+            name = checkpoint.relative_to(written)
+            return failure
+
+        self._extra.save(
+            folder, parent, model, write, lambda: saves.commit(folder, step, False, folder / name, later, is_extra=True)
+        )
+
+    def _next_folder(self, step: int) -> Path:
+        self._saves += 1
+        return Path(self.plan.call, f"{step}-{self.plan.token}-{self._saves:06}")
+
+    def _write(
+        self, adapter: Adapter, folder: Path, step: int, problem: str, of_script: ScriptCheckpoint | None
+    ) -> tuple[Path, str]:
+        """Write this rank's files of a save. Return the checkpoint, and why the save cannot count, or ""."""
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            checkpoint = of_script.path if of_script else adapter.write_checkpoint(folder)
+            return checkpoint, problem or self._write_part(adapter, folder, checkpoint, of_script)
+        except Exception as error:  # The training does not depend on this save.
+            return folder, f"the save of step {step} has failed: {type(error).__name__}: {error}"
 
     def _save(
         self, adapter: Adapter, step: int, is_last: bool, problem: str, of_script: ScriptCheckpoint | None = None
     ) -> Path | None:
         """Make a save, unless there is a `problem`. On rank 0, return its folder if it counts."""
-        self._saves += 1
-        folder = Path(self.plan.call, f"{step}-{self.plan.token}-{self._saves:06}")
-        checkpoint = folder
-        try:
-            folder.mkdir(exist_ok=True)
-            checkpoint = of_script.path if of_script else adapter.write_checkpoint(folder)
-            problem = problem or self._write_part(adapter, folder, checkpoint, of_script)
-        except Exception as error:  # The training does not depend on this save.
-            problem = f"the save of step {step} has failed: {type(error).__name__}: {error}"
+        self._extra.supersede(is_of_script=of_script is not None)
+        folder = self._next_folder(step)
+        checkpoint, problem = self._write(adapter, folder, step, problem, of_script)
         if problem:
             with suppress(OSError):
                 saves.reject(folder, problem)
@@ -256,11 +298,8 @@ class FrameworkCall:
         if self._problem() or self.state is None:
             return False
         with suppress(OSError):
-            sizes = (
-                getattr(each, "ds_numel", each.numel()) * (TRAINED_BYTES if each.requires_grad else each.element_size())
-                for each in self.state.model.parameters()
-            )
-            return os.access(self.plan.call, os.W_OK) and shutil.disk_usage(self.plan.call).free > sum(sizes)
+            size = checkpoint_bytes(self.state.model.parameters())
+            return os.access(self.plan.call, os.W_OK) and shutil.disk_usage(self.plan.call).free > size
         return False
 
     def _problem(self) -> str:
@@ -309,8 +348,3 @@ def _deleted_file(checkpoint: ScriptCheckpoint | None) -> str:
     """Return a problem if the script has deleted a file of its checkpoint since the framework wrote it."""
     deleted = set(checkpoint.files).difference(checkpoint_files.names_in(checkpoint.path)) if checkpoint else ()
     return DELETES.format(file=min(deleted)) if deleted else ""
-
-
-def delete_at_end(adapter: Adapter, wrappers: ExitStack) -> None:
-    """Have the adapter delete old checkpoints when its call returns, because no boundary follows the last saves."""
-    wrappers.push(lambda kind, *_: adapter.delete_old_checkpoints() if kind is None else None)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -71,7 +72,7 @@ class Keeper:
         self._has_stepped = False
         self._agreement: StopAgreement | None = None
         self._group: RankGroup | None = None  # That of the agreement.
-        self._warning = ""
+        self._state = Keeping()
         if (checked := CheckedSteps.from_environment(os.environ)) is not None:
             on_any_step(lambda *_: None, partial(self._record_for_check, checked))
         on_any_step(lambda *_: None, self._optimizer_stepped)
@@ -106,7 +107,7 @@ class Keeper:
         check = partial(process_group.check_collectives, device)
         self._group = group
         self._agreement = StopAgreement(group, self._folder, self.settings.agreement_seconds, check, self._stop_changed)
-        self._report()
+        self._report(is_stopping=False)
 
     def step_ended(self) -> bool:
         """Count a step, and return True if all ranks stop after it."""
@@ -146,19 +147,22 @@ class Keeper:
 
     def warn(self, message: str) -> None:
         """Warn in rank 0's log and in the status."""
-        if message != self._warning and process_group.current().rank == 0:
+        if message[:WARNING_LENGTH] != self._state.warning and process_group.current().rank == 0:
             script_warnings.warn("%s", message)
-        self._warning = message
-        self._report()
+        self._report(is_stopping=False, warning=message[:WARNING_LENGTH])
+
+    def extra_save_stored(self, name: str) -> None:
+        """Report that the extra save with this name now counts. Any thread may call this."""
+        self._report(extra_save=name)
 
     def _stop_changed(self, problem: str | None) -> None:
-        if problem is not None:
-            self._warning = f"nothing was saved before the stop, because {problem}"
-        self._report(is_stopping=problem is None)
+        warning = self._state.warning if problem is None else f"nothing was saved before the stop, because {problem}"
+        self._report(is_stopping=problem is None, warning=warning[:WARNING_LENGTH])
 
-    def _report(self, is_stopping: bool = False) -> None:
+    def _report(self, **changes: Any) -> None:
+        self._state = replace(self._state, **changes)
         if (measured := self._measured()) is not None:
-            measured.report_keeping(Keeping(is_stopping, self._warning[:WARNING_LENGTH]))
+            measured.report_keeping(self._state)
 
     def _record_for_check(self, checked: CheckedSteps, optimizer: Optimizer, *_: Any) -> None:
         if checked.record(optimizer, process_group.current().rank) and self._agreement is not None:

@@ -2,6 +2,7 @@
 
 CALL/                     One call of a training loop: its identity, and how many equal calls came before it.
     began-START           The launches of the ranks that have begun this call.
+    failed-STEP-START     The launches that have ended with an error after this step.
     STEP-TOKEN-NUMBER/    One save.
         checkpoint...     The framework's checkpoint, unless the record names one of the script's own.
         rank-N.pt         Each rank's fingerprints, and the state that the framework leaves out.
@@ -15,6 +16,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -44,6 +46,7 @@ class SaveRecord:
     # `checkpoint_files.describe` of that checkpoint, and of those that the training may load later, by such paths.
     files: dict[str, dict[str, Any]]
     is_last: bool  # The call has no step left.
+    is_extra: bool = False  # Paceline has made it in case of a crash.
     format: int = FORMAT
 
 
@@ -109,7 +112,9 @@ def part_of(folder: Path, rank: int) -> Path:
     return folder / f"rank-{rank}.pt"
 
 
-def commit(folder: Path, step: int, is_last: bool, checkpoint: Path, later: Iterable[str]) -> None:
+def commit(
+    folder: Path, step: int, is_last: bool, checkpoint: Path, later: Iterable[str], is_extra: bool = False
+) -> None:
     """Record that all ranks have written a save, and delete those that are no longer needed. Raises OSError.
 
     `later` are the script's checkpoints that the training may yet load.
@@ -117,7 +122,7 @@ def commit(folder: Path, step: int, is_last: bool, checkpoint: Path, later: Iter
     paths = [checkpoint, part_of(folder, 0), *(Path(each).absolute() for each in later if os.path.exists(each))]
     names = [str(each.relative_to(folder) if each.is_relative_to(folder) else each) for each in paths]
     files = {name: checkpoint_files.describe(folder / name, checkpoint_files.names_in(folder / name)) for name in names}
-    save = Save(folder, SaveRecord(step, names[0], files, is_last))
+    save = Save(folder, SaveRecord(step, names[0], files, is_last, is_extra))
     (folder / RECORD).write_text(json_text.dumps(asdict(save.record)))
     older = (each for each in of_call(save.folder.parent) if each.folder != save.folder and not each.problem())
     kept = [save.folder, *(each.folder for each in older)][:KEPT_SAVES]
@@ -127,6 +132,26 @@ def commit(folder: Path, step: int, is_last: bool, checkpoint: Path, later: Iter
         is_later = other_token == token and other_number > number  # Another rank may already be writing it.
         if other not in kept and not is_later:
             shutil.rmtree(other, ignore_errors=True)
+
+
+def note_failure(call: Path, step: int, start: str) -> None:
+    """Note that one launch of the ranks has ended with an error after this step."""
+    with suppress(OSError):
+        (call / f"failed-{step}-{start}").touch()
+
+
+def reject_after_failures(call: Path) -> None:
+    """Reject the newest save if it is an extra one, and two launches have failed at one step. Raises OSError.
+
+    It may already hold the cause. The only usable save is never rejected.
+    """
+    marks = list(call.glob("failed-*"))
+    for step, failures in Counter(int(each.name.split("-")[1]) for each in marks).most_common(1):
+        usable = [each for each in of_call(call) if not each.problem()] if failures > 1 else []
+        if len(usable) > 1 and usable[0].record.is_extra and usable[0].record.step <= step:
+            reject(usable[0].folder, f"the training has failed twice after step {step}")
+            for mark in marks:
+                mark.unlink()
 
 
 def reject(folder: Path, reason: str) -> None:

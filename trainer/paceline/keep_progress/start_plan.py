@@ -62,6 +62,7 @@ def _plan(settings: StopSettings, position: int, call: CallDescription) -> Start
     token = os.urandom(4).hex()  # The script's random state must not change.
     plan = StartPlan(call=str(call_folder), token=token, is_data_random=data.is_random)
     refused = None
+    saves.reject_after_failures(call_folder)
     for save in saves.of_call(call_folder):
         if not (problem := save.problem()):
             step = save.record.step

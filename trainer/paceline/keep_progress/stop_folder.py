@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -37,6 +37,9 @@ class StopSettings:
     is_in_pod: bool = False
     stores_working_directory: bool = False
     saves: str = ""  # The training's folder. In a pod, it depends on the volume to which the script saves.
+    save_seconds: float | None = None  # Between extra saves. With None, Paceline chooses, and 0 turns them off.
+    staging: Sequence[str] = ()  # The folders in which they may be staged.
+    may_stage_on_disk: bool = True
 
     @property
     def start(self) -> str:

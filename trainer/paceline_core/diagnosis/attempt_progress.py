@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from paceline_core.bounds import Count, Seconds, Token
+from paceline_core.bounds import Count, Number, Seconds, Token
 from paceline_core.diagnosis.script_progress import LOCATION_LENGTH, MAX_SAVES, MAX_SLOW_LINES
 
 
@@ -29,6 +29,9 @@ class SavedWeights:
 
     step: Annotated[Count, "The step after which it was made."]
     checksum: Annotated[Token, "A checksum of a few of its weights."]
+    next_batch: Annotated[Token, "A checksum of the next batch, unless that began a pass over the data."] = ""
+    next_loss: Annotated[Number | None, "The loss of the next step."] = None
+    next_rate: Annotated[Number | None, "The learning rate of the next step."] = None
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,8 @@ class Unsaved(Struct, frozen=True, kw_only=True, omit_defaults=True):
     seconds: Seconds
     last_save: Count | None = None  # Its step. None if none was seen, and then the work counts from the start.
     is_on_pod_disk: bool = False  # That save is deleted with its pod.
+    save_cost: Number | None = None  # The share of the time for which the latest saves have paused the training.
+    advised_steps: Count | None = None  # Between saves, for a loop that could afford far more of them.
 
 
 class AttemptProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -64,6 +69,7 @@ class AttemptProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
     seconds: Seconds = 0.0  # From the end of its first step to the end of its last.
     idle_seconds: Seconds = 0.0  # Since then.
     checksum: Token = ""  # Of its weights before the first step.
+    batch: Token = ""  # A checksum of its first batch.
     saves: Annotated[tuple[SavedWeights, ...], Meta(max_length=MAX_SAVES)] = ()
     has_stages: bool = False  # Its framework has begun to count again, while `step` continues.
     is_cut_off: bool = False  # Its processes were killed, and may have made steps after `step`.

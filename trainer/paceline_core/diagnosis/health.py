@@ -64,13 +64,14 @@ class HealthReason(StrEnum):
     LOSS_SPIKE = "LossSpike"
     STARTED_OVER = "StartedOver"
     OPTIMIZER_NOT_RESTORED = "OptimizerNotRestored"
+    RESUME_DIFFERS = "ResumeDiffers"
     SAVE_ON_POD_DISK = "SaveOnPodDisk"
     PROGRESS_NOT_KEPT = "ProgressNotKept"
     SAVE_TOO_SLOW = "SaveTooSlow"
 
 
 # These are about work that is lost or at risk, and not about how the model learns.
-OF_LOST_WORK = (HealthReason.STARTED_OVER, HealthReason.OPTIMIZER_NOT_RESTORED)
+OF_LOST_WORK = (HealthReason.STARTED_OVER, HealthReason.OPTIMIZER_NOT_RESTORED, HealthReason.RESUME_DIFFERS)
 OF_PROGRESS = (*OF_LOST_WORK, HealthReason.SAVE_ON_POD_DISK, HealthReason.PROGRESS_NOT_KEPT, HealthReason.SAVE_TOO_SLOW)
 
 

@@ -149,6 +149,7 @@ class Ledger:
     ] = ()
     first_step: Annotated[Count, "The step at which the training began."] = 0
     first_checksum: Annotated[Token, "A checksum of a few of the weights with which it began."] = ""
+    first_batch: Annotated[Token, "A checksum of its first batch."] = ""
     saves: Annotated[
         tuple[Annotated[SavedWeights, "One save."], ...], "The script's latest saves, by which a resume is recognized."
     ] = ()
@@ -272,7 +273,8 @@ def _account_reported(ledger: Ledger, report: TimeSpent, now: float, is_new: boo
     start = replace(start, has_stages=start.has_stages or progress.has_stages)
     if progress.slow_lines and ledger.restart_after(start.attempt - 1):
         start = replace(start, slow_lines=progress.slow_lines)
-    saves = (*(each for each in ledger.saves if each not in progress.saves), *progress.saves)
+    again = {(each.step, each.checksum) for each in progress.saves}
+    saves = (*(each for each in ledger.saves if (each.step, each.checksum) not in again), *progress.saves)
     return replace(ledger, step=start.last_step, starts=(*ledger.starts[:-1], start), saves=saves[-MAX_SAVES:])
 
 
@@ -303,6 +305,7 @@ def _begin_start(ledger: Ledger, report: TimeSpent, last_step_at: float) -> Ledg
     if origin is StepOrigin.NEW or not _has_work(ledger):
         checksum = "" if origin is StepOrigin.UNKNOWN else progress.checksum
         ledger = replace(ledger, first_step=progress.first_step, first_checksum=checksum, reached_step=0, saves=())
+        ledger = replace(ledger, first_batch=progress.batch if checksum else "")
     elif progress.resumed_from is None:
         ledger = replace(ledger, reached_step=0, saves=())
     elif not is_continued:

@@ -37,6 +37,15 @@ HOW_TO_RESTORE_OPTIMIZER: dict[str, str] = {
 }
 WITH_HANDLER = "with runPolicy.keepProgress, a SIGTERM handler can also save before a stop"
 PATH_LENGTH = 120
+LOSS_TOLERANCE = 0.2
+RATE_TOLERANCE = 1e-3
+
+
+class FirstStep(NamedTuple):
+    """The loss and the learning rate of the first step after a start or a save, as far as they are known."""
+
+    loss: float | None = None
+    rate: float | None = None
 
 
 class StartingPoint(NamedTuple):
@@ -131,6 +140,35 @@ def warnings(
         lost = _work(step - earlier.first_step, earlier)
         return [HealthWarning(HealthReason.OPTIMIZER_NOT_RESTORED, f"{problem}, which had taken {lost}; {cure}")]
     return []
+
+
+def differences(start: StartEvidence, first: FirstStep, step: int | None, earlier: Ledger) -> list[HealthWarning]:
+    """Return a warning, in a list, if a start that has resumed at `step` does not repeat the earlier one.
+
+    Another batch or another loss alone shows nothing, because of random augmentation and dropout. Nor do other weights
+    alone, because a script may save an average, or in a lower precision.
+    """
+    save = next((each for each in reversed(earlier.saves) if each.step == step), None)
+    if save is None or save.step == earlier.first_step:
+        return []
+    found = []
+    if save.checksum and start.weights and save.checksum != start.weights:
+        if start.weights == earlier.first_checksum:
+            found.append("its weights are those with which the training began: load the model's state too")
+        elif save.next_batch in ("", start.batch) and _differ(first.loss, save.next_loss, LOSS_TOLERANCE):
+            losses = f"{first.loss:.4g} instead of {save.next_loss:.4g}"
+            found.append(f"its weights are not the saved ones, and its first loss is {losses}: load all of them")
+    if start.batch and start.batch == earlier.first_batch and save.next_batch not in ("", start.batch):
+        found.append("its data begins again with the training's first batch: skip the batches that it has read")
+    if _differ(first.rate, save.next_rate, RATE_TOLERANCE):
+        rates = f"{first.rate:.4g} instead of {save.next_rate:.4g}"
+        found.append(f"its first learning rate is {rates}: unless you have changed it, load the scheduler's state too")
+    message = f"the script resumed at step {save.step:,}, but {'; and '.join(found)}"
+    return [HealthWarning(HealthReason.RESUME_DIFFERS, message)] if found else []
+
+
+def _differ(own: float | None, earlier: float | None, tolerance: float) -> bool:
+    return own is not None and earlier is not None and not math.isclose(own, earlier, rel_tol=tolerance)
 
 
 def _started_over(

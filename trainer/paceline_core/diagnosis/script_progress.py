@@ -16,6 +16,9 @@ MAX_SAVES = 5  # The latest ones are kept.
 WARNING_LENGTH = 400
 MAX_SLOW_LINES = 3
 LOCATION_LENGTH = 160
+LEAST_SECONDS = 30.0  # Between two saves that Paceline makes or advises.
+TIME_SHARE = 0.01  # Of the training's time, which they may cost.
+STAGING_PREFIX = "paceline-staged-"  # Of the folder in which `runPolicy.keepProgress` stages its extra saves.
 
 
 class Framework(StrEnum):
@@ -41,6 +44,7 @@ class StartEvidence:
     has_scaler: bool = False  # An optimizer does not count the steps that a GradScaler skips.
     may_have_loaded: bool = True  # False only if the probe has watched from the start, and has seen no weights loaded.
     previous_steps: bounds.Count | None = None  # Of the process that had this rank before its launcher restarted it.
+    batch: bounds.Token = ""  # A checksum of the model's first inputs.
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,7 @@ class SeenSave:
     is_on_own_disk: bool = False  # In a container, the path is on no volume that outlives it.
     is_in_working_directory: bool = False
     seconds: bounds.Seconds = 0.0  # From the beginning of its first call to the end of its last.
+    next_batch: bounds.Token = ""  # A checksum of the model's next inputs, unless they began a pass over the data.
 
 
 @dataclass(frozen=True)
@@ -62,6 +67,7 @@ class Keeping:
 
     is_stopping: bool = False  # The ranks are agreeing on a step, or saving at it.
     warning: Annotated[str, bounds.Meta(max_length=WARNING_LENGTH)] = ""  # Why a stop loses steps, or has lost some.
+    extra_save: bounds.Text = ""  # The name of the latest one that is stored, which is a part of its path.
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from paceline_core.spec import TrainingSpec
 
 PREFIX = "PACELINE_"
 SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this one.
+LIMITED_DISK = PREFIX + "LIMITED_DISK"  # With `keepProgress`: a pod that writes too much to its own disk is evicted.
 UNMODIFIED_FILE = PREFIX + "UNMODIFIED_FILE"  # A worker writes to it while its script uses torch.distributed itself.
 RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
 # Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.

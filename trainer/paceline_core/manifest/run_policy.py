@@ -9,6 +9,7 @@ from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Strict
 
 KEEPING_GRACE_SECONDS = 600  # With `keepProgress`, the grace period of a template that sets none.
 PODS_KEPT = "PodsKept"  # The condition's type, and its reason once the pods have stopped and stored their files.
+SAVES_NEED_KEEPING = "`runPolicy.extraSaveSeconds` needs `runPolicy.keepProgress: true`: set that too, or remove it"
 KEEPING_NEEDS_RING = (
     "`runPolicy.keepProgress` is for scripts that save their own checkpoints, which parameter servers cannot train: "
     "remove it, and set `checkpoint`, which also saves before a stop"
@@ -73,6 +74,13 @@ class RunPolicy(Strict):
         default=False,
         description="Have an unmodified Trainer or Lightning script save before an announced stop and resume after any "
         "restart, or deliver SIGTERM to a script's own handler in the same step on all ranks. Default: false.",
+    )
+    extra_save_seconds: float | None = Field(
+        default=None,
+        ge=0,
+        le=LONGEST_SECONDS,
+        description="With `keepProgress`, the seconds after which Paceline saves a Trainer or Lightning script that "
+        "has not saved; 0 turns these saves off. Default: as often as costs 1% of the time, but at most every 30 s.",
     )
     restart_strategy: RestartStrategy = Field(
         default=RestartStrategy.IN_PLACE,

@@ -44,4 +44,6 @@ def unsaved(work: Unsaved) -> str:
     if work.last_save is None:
         return f"no save was seen in this attempt's {amount}"
     disk = ", which is on a pod's own disk and is lost with that pod" if work.is_on_pod_disk else ""
-    return f"{amount} since the last save, at step {work.last_save:,}{disk}"
+    cost = "" if work.save_cost is None else f"; saves take {work.save_cost:.1%} of the time"
+    advice = f", and one every {work.advised_steps:,} steps would take at most 1%" if work.advised_steps else ""
+    return f"{amount} since the last save, at step {work.last_save:,}{disk}{cost}{advice}"

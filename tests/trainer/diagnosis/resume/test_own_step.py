@@ -70,6 +70,14 @@ CASES = {
     "random weights without a resume": Case(
         unseeded(without_resume(scripts.LOOP)), STARTS_OVER, "Command", "load the newest checkpoint"
     ),
+    "dropout": Case(scripts.LOADER, RESUMES),
+    "random augmentation": Case(scripts.AUGMENTED, RESUMES),
+    "the first epoch's order again": Case(scripts.SHUFFLED_EPOCHS, RESUMES),
+    "weights in a lower precision": Case(scripts.HALF_PRECISION, RESUMES),
+    "first weights again": Case(scripts.FIRST_WEIGHTS, RESUMES, warning="weights are those with which the training"),
+    "one layer lost": Case(scripts.ONE_LAYER_LOST, RESUMES, warning="its weights are not the saved ones"),
+    "data again": Case(scripts.DATA_AGAIN, RESUMES, "Command", warning="its data begins again"),
+    "schedule again": Case(scripts.SCHEDULE_AGAIN, RESUMES, warning="its first learning rate is 0.01 instead of"),
     "weights without the optimizer": Case(
         scripts.WEIGHTS_ONLY, RESUMES, warning="restored the weights of step 20, but not its optimizer's state"
     ),

@@ -1,7 +1,8 @@
 """Run jobs through incidents with `keepProgress`, each beside a control without it, and print what both have done.
 
 Usage: attempts.py JOB..., where a job is JSON such as {"framework": "trainer", "features": ["average"], "ranks": 1,
-"incidents": [["stop", 1, 7]]}. An incident is a kind, a call of the training loop and a step in it. This process stands
+"incidents": [["stop", 1, 7]]}. An incident is a kind, a call of the training loop and a step in it. The kinds `copy` and
+`write` are crashes in the next save. With the feature `extra saves`, one is made in each step. This process stands
 for the launcher. It imports the libraries once and forks the ranks, because a real start takes longer than a training.
 """
 
@@ -12,13 +13,16 @@ import multiprocessing
 import os
 import sys
 import tempfile
+import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
-from paceline.keep_progress import agreement, keeper
+from paceline.keep_progress import agreement, keeper, staging
 from paceline.keep_progress._torch import lightning_trainer, transformers_trainer
+from paceline.keep_progress.kept_state import KeptState
 from paceline.keep_progress.stop_folder import StopFolder, StopSettings
 from paceline.launch.local.ports import unused_port
 from paceline_core.errors import SaveRejected
@@ -31,6 +35,7 @@ REJECTED, CRASHED, STOPPED = 70, 71, 143
 MOST_ATTEMPTS = 10
 agreement.IDLE_SECONDS = 0.01
 keeper.RELEASE_SECONDS = 0.0
+staging.SPARED_DISK = 0.0
 
 
 class Script:
@@ -57,11 +62,24 @@ class Script:
     def step_ended(self, step):
         """Note a step, or the end of a call as step 0, and meet the incident if it is due."""
         self._note("step", self.rank, self.call, step)
-        if self._incident is None or self._incident[1:] != [self.call, step] or self.rank != 0:
+        for thread in threading.enumerate():
+            if thread.name == "keep-progress-write" and not self.has("slow volume"):
+                thread.join()
+        if self.has("tight memory") and step == 1:
+            Path(os.environ["MEMORY_GROUP"], "cgroup.procs").write_text(str(os.getpid()))
+        if self._incident is None or self._incident[1:] != [self.call, step]:
+            return
+        if self.rank != (int(os.environ["WORLD_SIZE"]) - 1 if self._incident[0] == "copy" else 0):
             return
         self._note("incident")
+        if self._incident[0] == "error":
+            raise ValueError("a planned failure")
         if self._incident[0] == "crash":
             os._exit(CRASHED)
+        if self._incident[0] in ("copy", "write"):
+            owner, name = (KeptState, "write") if self._incident[0] == "copy" else (os, "fsync")
+            setattr(owner, name, lambda *_: os._exit(CRASHED))
+            return
         self._stop_folder.request(time.monotonic() + 100)
         while self.keeper._agreement._target is None:
             time.sleep(0.01)
@@ -72,6 +90,8 @@ class Script:
         self._note("export", self.rank, f"{name} of call {self.call}", [each.double().sum().item() for each in flat])
 
     def report_keeping(self, keeping):
+        if keeping.extra_save and self.rank == 0:
+            self._note("extra", keeping.extra_save)
         if keeping.warning:
             self._note("warning", keeping.warning)
 
@@ -94,6 +114,10 @@ def run_rank(job, rank, port, incident, settings):
     script = Script(job["features"], rank, incident, settings and StopFolder(settings.folder))
     if settings is not None:
         os.environ.update(settings.to_environment())
+        if script.has("slow volume"):
+            os.fsync = lambda _: time.sleep(0.1)
+        if script.has("failing volume"):
+            os.fsync = lambda _: open("/dev/full", "wb", buffering=0).write(b".")
         name, adapter = ADAPTERS[job["framework"]]
         script.keeper = keeper.Keeper(lambda: script, lambda: False)
         adapter.patch(sys.modules[name], script.keeper)
@@ -102,6 +126,10 @@ def run_rank(job, rank, port, incident, settings):
     except SaveRejected as error:
         script._note("rejected", str(error))
         os._exit(REJECTED)
+    except ValueError as error:
+        if "planned" not in str(error):
+            raise
+        os._exit(CRASHED)
     if torch.distributed.is_initialized():
         torch.distributed.barrier()
 
@@ -113,6 +141,8 @@ def attempt(job, incident, is_kept):
     ranks = []
     for rank in range(job["ranks"]):
         settings = StopSettings(tempfile.mkdtemp(dir="."), "run", name, 100.0, saves=os.path.abspath("saves/run"))
+        if "extra saves" in job["features"]:
+            settings = replace(settings, save_seconds=1e-6, staging=job.get("staging", [os.path.abspath("staging")]))
         arguments = job, rank, port, incident, settings if is_kept else None
         ranks.append(multiprocessing.get_context("fork").Process(target=run_rank, args=arguments))
         ranks[-1].start()
@@ -135,6 +165,9 @@ def run(folder, job, is_kept):
     folder.mkdir(parents=True)
     os.chdir(folder)
     Path("notes").touch()
+    Path("staging").mkdir()
+    if is_kept and "volume" in job:
+        Path("saves").symlink_to(job["volume"])
     incidents = job["incidents"] if is_kept else []
     codes = []
     while len(codes) < MOST_ATTEMPTS and (not codes or codes[-1] in (REJECTED, CRASHED, STOPPED)):
@@ -151,6 +184,8 @@ def run(folder, job, is_kept):
         "exports": {f"{name} on rank {rank}": values for rank, name, values in notes("export")},
         "files": sorted(each.name for each in Path().glob("out*/**/*")),
         "warnings": list(dict.fromkeys(each for (each,) in notes("warning"))),
+        "extra saves": len({each for (each,) in notes("extra")}),
+        "staged": [each.name for each in Path("staging").rglob("*") if each.is_file()],
         "rejected": [each for (each,) in notes("rejected")],
         "log": Path("log").read_text()[-3000:],
     }

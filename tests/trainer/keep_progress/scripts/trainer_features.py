@@ -4,6 +4,7 @@ import copy
 import os
 import shutil
 import time
+from pathlib import Path
 
 import peft
 import torch
@@ -58,6 +59,14 @@ class DeleteOptimizer(TrainerCallback):
         os.remove(f"{args.output_dir}/checkpoint-{state.global_step}/optimizer.pt")
 
 
+class Poison(TrainerCallback):
+    """It makes a weight infinite in step 7, unless an incident has come before."""
+
+    def on_step_end(self, args, state, control, model, **_):
+        if state.global_step == 7 and os.path.exists("saves") and '"incident"' not in Path("notes").read_text():
+            next(model.parameters()).data.fill_(float("inf"))
+
+
 class Unreadable(TrainerCallback):
     class Table(dict):
         def items(self):
@@ -89,7 +98,10 @@ def architecture(kind):
 def model_and_data(script, seed):
     kind = next((each.removeprefix("model ") for each in script.features if each.startswith("model ")), None)
     if kind is None:
-        return Regression(), training_data(script, seed)
+        model = Regression()
+        if script.has("large"):
+            model.frozen = torch.nn.Parameter(torch.ones(25_000_000), requires_grad=False)
+        return model, training_data(script, seed)
     model, data = architecture(kind)
     adapter = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"], lora_dropout=0.1)
     if script.has("add_adapter"):
@@ -134,6 +146,7 @@ def train(script):
         callbacks += [EarlyStoppingCallback(3)] if script.has("early stopping") else []
         callbacks += [DeleteOptimizer()] if script.has("deleted optimizer") else []
         callbacks += [Unreadable()] if script.has("unreadable") else []
+        callbacks += [Poison()] if script.has("poison") else []
         validation = [row | {"labels": -row["labels"]} for row in map(Rows(script, 9).__getitem__, range(8))]
         trainer = NotingTrainer(
             model, arguments(script), train_dataset=data, eval_dataset=validation, callbacks=callbacks

@@ -5,23 +5,35 @@ of where the script has resumed. All ranks' reports are held back until that is 
 steps are then renumbered, so that the status, the step log, the curves and the messages all have the script's own.
 """
 
+import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paceline.base.terminal.text import printable
 from paceline.diagnosis.analysis.job import Job
 from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline_core.bounds import GREATEST
 from paceline_core.diagnosis import resume
 from paceline_core.diagnosis.attempt_progress import AttemptProgress, SavedWeights, SlowLine, StepOrigin, Unsaved
 from paceline_core.diagnosis.health import HealthReason, HealthWarning
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.measurements import WorkerFacts
-from paceline_core.diagnosis.resume import StartingPoint
-from paceline_core.diagnosis.script_progress import LOCATION_LENGTH, WARNING_LENGTH, ScriptProgress, SeenSave
+from paceline_core.diagnosis.resume import FirstStep, StartingPoint
+from paceline_core.diagnosis.script_progress import (
+    LEAST_SECONDS,
+    LOCATION_LENGTH,
+    STAGING_PREFIX,
+    TIME_SHARE,
+    WARNING_LENGTH,
+    ScriptProgress,
+    SeenSave,
+)
 from paceline_core.diagnosis.time_spent import DELIVERY_SECONDS
 
 HOLD_SECONDS = 10.0  # The longest wait for rank 0's evidence, or for the ledger of the earlier attempts.
+RECENT_STEPS = 200
 EarlierLedger = Callable[[], Ledger | None]  # It returns None while nothing is known about the earlier attempts.
 
 
@@ -70,6 +82,11 @@ class ProgressTracker:
         self._steps: dict[int, int] = {}  # Each worker's last one, as it has counted.
         self._ended_after: int | None = 0
         self._lost_work: list[HealthWarning] = []
+        self._earlier_ledger: Ledger | None = None  # If this start follows another one.
+        self._recent = deque[ReportedStep](
+            maxlen=RECENT_STEPS
+        )  # Of rank 0. A save may be reported after its next step.
+        self._next_steps: dict[int, FirstStep] = {}  # By the step before: that of a save, or 0.
         self._is_measured_only = False
         self._slow_lines: tuple[SlowLine, ...] = ()
 
@@ -108,6 +125,8 @@ class ProgressTracker:
             if worker == 0 and facts.progress is not None:
                 self._evidence = facts.progress
                 self._evidence_at = now
+        if worker == 0 and self._is_measured_only:
+            self._note_next_steps(rows)
         if self._resume is not None or not self._is_measured_only or not (rows or self._held):
             return [self._renumbered(report)]
         self._held_since = self._held_since if self._held else now
@@ -124,14 +143,17 @@ class ProgressTracker:
 
     def warnings(self) -> list[HealthWarning]:
         """Return the warnings about work that is lost or at risk."""
-        saves = [each for each in self._saves() if each.path]
+        saves = [each for each in self._stored_saves() if each.path]
         is_at_risk = bool(saves) and all(map(self._is_on_pod_disk, saves))
         warnings = [*self._lost_work, *([resume.save_on_pod_disk(saves[-1].path)] if is_at_risk else [])]
+        if self._evidence and self._resume and self._earlier_ledger and self._resume.origin is StepOrigin.RESUMED:
+            first = self._next_steps.get(0, FirstStep())
+            warnings += resume.differences(self._evidence.start, first, self._resume.resumed_from, self._earlier_ledger)
         if self._evidence and self._evidence.keeping and (text := self._evidence.keeping.warning):
             warnings.append(HealthWarning(HealthReason.PROGRESS_NOT_KEPT, printable(text, WARNING_LENGTH)))
-        elif self._job.save_grace is not None and self._saves():
+        elif self._job.save_grace is not None and (direct := [each for each in self._saves() if not _is_staged(each)]):
             step_seconds = self._clock.seconds / max(1, *self._steps.values())
-            warnings += resume.slow_save(self._saves()[-1].seconds, step_seconds, self._job.save_grace)
+            warnings += resume.slow_save(direct[-1].seconds, step_seconds, self._job.save_grace)
         return warnings
 
     def progress(self, now: float) -> AttemptProgress | None:
@@ -144,7 +166,12 @@ class ProgressTracker:
         unreported_seconds = unreported * self._clock.seconds / max(1, steps - 1)
         step = found.first_step + steps + unreported
         evidence = self._evidence if self._resume else None
-        saves = [SavedWeights(found.first_step + each.step, each.weights) for each in self._saves()]
+        saves = [
+            SavedWeights(
+                found.first_step + each.step, each.weights, each.next_batch, *self._next_steps.get(each.step, ())
+            )
+            for each in self._saves()
+        ]
         return AttemptProgress(
             id=evidence.start.id if evidence else "",
             origin=str(found.origin),
@@ -155,6 +182,7 @@ class ProgressTracker:
             seconds=round(self._clock.seconds + unreported_seconds, 3),
             idle_seconds=round(max(0.0, now - self._clock.last - unreported_seconds), 3),
             checksum=evidence.start.weights if evidence else "",
+            batch=evidence.start.batch if evidence else "",
             saves=tuple(saves),
             has_stages=bool(evidence and evidence.has_stages),
             is_cut_off=self._ended_after is None,
@@ -181,6 +209,7 @@ class ProgressTracker:
             if start.previous_steps and start.previous_steps + previous.first_step >= previous.last_step:
                 self._previous_step = previous.first_step + start.previous_steps
             last_step = self._previous_step or previous.last_step
+            self._earlier_ledger = earlier
             self._lost_work = resume.warnings(start, self._resume, earlier, last_step, self._job.save_grace is not None)
         held, self._held = self._held, []
         return list(map(self._renumbered, held))
@@ -196,12 +225,28 @@ class ProgressTracker:
     def _saves(self) -> Sequence[SeenSave]:
         return self._evidence.saves if self._evidence and self._resume else ()
 
+    def _stored_saves(self) -> list[SeenSave]:
+        """Return the saves without the staged ones, apart from the latest that has reached the volume."""
+        stored = self._evidence.keeping.extra_save if self._evidence and self._evidence.keeping else ""
+        return [each for each in self._saves() if not _is_staged(each) or (stored and f"/{stored}/" in each.path)]
+
+    def _note_next_steps(self, rows: Sequence[ReportedStep]) -> None:
+        """Keep the figures of the first step, and of each step that follows a save."""
+        wanted = {0, *(each.step for each in self._evidence.saves)} if self._evidence else {0}
+        self._next_steps = {step: each for step, each in self._next_steps.items() if step in wanted}
+        if missing := wanted - self._next_steps.keys():
+            for row in (*self._recent, *rows):
+                if row.step - 1 in missing:
+                    rate = next((each.learning_rate for each in row.optimizers if each.number == 1), None)
+                    self._next_steps[row.step - 1] = FirstStep(*map(_bounded, (row.losses().get(1), rate)))
+        self._recent.extend(rows)
+
     def _is_on_pod_disk(self, save: SeenSave) -> bool:
-        is_copied = save.is_in_working_directory and self._job.stores_working_directory
+        is_copied = _is_staged(save) or (save.is_in_working_directory and self._job.stores_working_directory)
         return self._job.is_in_pods and save.is_on_own_disk and not is_copied
 
     def _unsaved(self, found: StartingPoint, step: int, seconds_since_start: float, now: float) -> Unsaved:
-        saves = [each for each in self._saves() if not self._is_on_pod_disk(each)] or self._saves()
+        saves = [each for each in self._stored_saves() if not self._is_on_pod_disk(each)] or self._stored_saves()
         if not saves:
             last_save = found.first_step if found.origin is StepOrigin.RESUMED else None
             return Unsaved(steps=step - found.first_step, seconds=round(seconds_since_start, 3), last_save=last_save)
@@ -211,4 +256,25 @@ class ProgressTracker:
             seconds=round(now - self._evidence_at + last.seconds_ago, 3),
             last_save=found.first_step + last.step,
             is_on_pod_disk=self._is_on_pod_disk(last),
+            **self._cost_of_saves(),
         )
+
+    def _cost_of_saves(self) -> dict[str, Any]:
+        """Return the fields of `Unsaved` that compare the latest saves' pauses with the time between them."""
+        assert self._evidence is not None
+        first, *later = self._saves()
+        if not later or (seconds := first.seconds_ago - later[-1].seconds_ago) <= 0:
+            return {}
+        cost = min(1.0, sum(each.seconds for each in later) / seconds)
+        affordable = max(LEAST_SECONDS, seconds / len(later) * cost / TIME_SHARE)
+        is_rare = not self._evidence.start.framework and seconds / len(later) > 2 * affordable
+        steps = math.ceil((later[-1].step - first.step) * affordable / seconds)
+        return {"save_cost": round(cost, 4), "advised_steps": steps if is_rare else None}
+
+
+def _is_staged(save: SeenSave) -> bool:
+    return f"/{STAGING_PREFIX}" in save.path
+
+
+def _bounded(value: object) -> float | None:
+    return float(value) if isinstance(value, float) and abs(value) <= GREATEST else None

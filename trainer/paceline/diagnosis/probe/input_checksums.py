@@ -52,6 +52,20 @@ class StepInputs:
         return zlib.crc32(repr(numbers).encode())
 
 
+def sample(arguments: Any) -> StepInputs | None:
+    """Return the inputs of one forward pass, or None if they cannot be compared."""
+    inputs = StepInputs()
+    if torch.jit.is_tracing() or not inputs.add(arguments):  # type: ignore[attr-defined, no-untyped-call]
+        return None
+    inputs.start_reading()
+    return inputs
+
+
+def token(inputs: StepInputs | None) -> str:
+    """Return the checksum of sampled inputs as text, or "" if there are none."""
+    return "" if inputs is None else f"{inputs.checksum():08x}"
+
+
 class InputChecksums:
     """A recorder of the checksums of the model's inputs in a process's first steps."""
 

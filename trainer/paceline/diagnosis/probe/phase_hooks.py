@@ -39,8 +39,10 @@ class PhaseHooks:
         clock: PhaseClock,
         injected_delay: InjectedDelay,
         backward_begins: Callable[[], None] | None = None,
+        model_called: Callable[[Any], None] = lambda _: None,
     ) -> None:
         self.clock = clock
+        self._model_called = model_called
         self._injected_delay = injected_delay
         self.device = device
         if devices.has_streams(self.device):
@@ -125,6 +127,7 @@ class PhaseHooks:
         """Start a forward pass with gradients."""
         if not devices.is_capturing(self.device):  # The checksums would become part of the script's graph.
             self.inputs.add(arguments)
+            self._model_called(arguments)
         self.forward_calls += 1
         self.input_size += elements_in(arguments)
         self.backward_ended()

@@ -84,7 +84,7 @@ class Probe:
         entry_points.observe_gradient_mode(clock.gradient_mode_changed)
         losses = StepLosses(clock)
         losses.observe()
-        progress = ProgressWatch(losses)
+        progress = ProgressWatch(losses, loaders.training_pass)
         evidence = EvidenceSources(ScriptCalls(lambda: progress.steps))
         return cls(
             clock,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -12,7 +14,8 @@ from torch.optim import Optimizer
 
 from paceline.base._torch.device import Readback
 from paceline.base._torch.fail_safe import fail_safe
-from paceline.diagnosis.probe import step_counters
+from paceline.diagnosis.probe import input_checksums, step_counters
+from paceline.diagnosis.probe.input_checksums import StepInputs
 from paceline.diagnosis.probe.script_saves import Checksum, ScriptSaves
 from paceline.diagnosis.probe.step_counters import FrameworkCounter, SchedulerCounter
 from paceline.diagnosis.probe.step_losses import StepLosses
@@ -29,7 +32,7 @@ class ProgressWatch:
     framework's counter does, so it differs from the script's own step only by the step at which the script resumed.
     """
 
-    def __init__(self, losses: StepLosses) -> None:
+    def __init__(self, losses: StepLosses, data_pass: Callable[[], object]) -> None:
         self.steps = 0
         self.is_observing = False
         self.wake = threading.Event()
@@ -37,7 +40,7 @@ class ProgressWatch:
         self._losses = losses
         self._framework = FrameworkCounter()
         self._scheduler = SchedulerCounter()
-        self._saves = ScriptSaves(self._completed_steps, self._announce)
+        self._saves = ScriptSaves(self._completed_steps, self._announce, data_pass)
         self._sees_all_loads = False
         self._reports: bool | None = None
         self._has_empty_step = False
@@ -47,6 +50,7 @@ class ProgressWatch:
         self._start: StartEvidence | None = None  # Without the two values below, which may be on the device.
         self._weights = Checksum(None)
         self._optimizer_step: int | Readback | None = None
+        self._first_batch: list[StepInputs | None] = []  # It is empty until the model is called.
         self._is_first_step = True
         self._checked_at = 0
         self._has_news = False
@@ -75,6 +79,13 @@ class ProgressWatch:
     def add_model(self, module: torch.nn.Module) -> None:
         """Record the trained model."""
         self._saves.add_names(name for name, _ in module.named_parameters())
+
+    @fail_safe("the comparison of repeated steps")
+    def model_called(self, arguments: Any) -> None:
+        """Handle a forward pass with gradients."""
+        if self._start is None and self._reports is not False and not self._first_batch:
+            self._first_batch.append(input_checksums.sample(arguments))
+        self._saves.model_called(arguments)
 
     def set_keeping(self, keeping: Keeping) -> None:
         """Report the state of `runPolicy.keepProgress` at once. Any thread may call this."""
@@ -131,6 +142,7 @@ class ProgressWatch:
         start = replace(
             start,
             weights=self._weights.text,
+            batch=input_checksums.token(next(iter(self._first_batch), None)),
             framework=self._framework.name,
             optimizer_step=step,
             scheduler_step=self._scheduler.step,

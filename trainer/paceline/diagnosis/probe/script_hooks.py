@@ -137,7 +137,9 @@ class ScriptHooks:
         # An offloaded optimizer holds copies on the CPU, so the model's own device counts too.
         candidates = [each.device for each in (*model.parameters[:1], *islice(module.parameters(), 1))]
         self._device = max(candidates, key=devices.has_streams, default=self._device)
-        phase_hooks = PhaseHooks(None, self._device, self._clock, probe.injected_delay)
+        phase_hooks = PhaseHooks(
+            None, self._device, self._clock, probe.injected_delay, None, probe.progress.model_called
+        )
         self._read_layout()
         waiting = self._listener.started(model, phase_hooks)
         self._has_started = True

@@ -34,6 +34,7 @@ from paceline.diagnosis._torch import checkpoint_calls
 from paceline.diagnosis._torch.checkpoint_calls import LibraryCalls
 from paceline.diagnosis._torch.entry_points import AfterCall, Begin
 from paceline.diagnosis.probe import tensor_sizes
+from paceline.diagnosis.probe.input_checksums import StepInputs, sample, token
 from paceline.diagnosis.probe.step_counters import LIGHTNING_PACKAGES
 from paceline_core.diagnosis.script_progress import MAX_SAVES, SeenSave
 from paceline_core.text_length import TEXT_LENGTH
@@ -78,6 +79,8 @@ class _Save:
     path: str
     began: float
     ended: float = 0.0
+    data_pass: object = None  # The one in which it was made, until the model is called again.
+    next_batch: StepInputs | None = None
 
     @cached_property
     def disk(self) -> tuple[bool, bool]:
@@ -90,16 +93,19 @@ class _Save:
     def seen(self) -> SeenSave:
         path = printable(self.path, TEXT_LENGTH)
         seconds_ago = time.monotonic() - self.ended
-        return SeenSave(self.step, seconds_ago, self.checksum.text, path, *self.disk, self.ended - self.began)
+        seconds = self.ended - self.began
+        return SeenSave(self.step, seconds_ago, self.checksum.text, path, *self.disk, seconds, token(self.next_batch))
 
 
 class ScriptSaves:
     """An observer of one process's saves. `steps` returns the number of completed steps, and `on_save` follows a save.
 
+    `data_pass` returns a value that differs for each pass over a DataLoader, or None if the script uses none.
+
     Any thread may save, but only the one that trains can tell which weights belong to a step.
     """
 
-    def __init__(self, steps: Callable[[], int], on_save: Callable[[], None]) -> None:
+    def __init__(self, steps: Callable[[], int], on_save: Callable[[], None], data_pass: Callable[[], object]) -> None:
         saving: dict[str, Begin] = {
             checkpoint_calls.TORCH_SAVE: partial(self._saves_state, ("obj", "f")),
             checkpoint_calls.SAFETENSORS_SAVE: partial(self._saves_state, ("tensor_dict", "filename")),
@@ -115,6 +121,7 @@ class ScriptSaves:
         )
         self._steps = steps
         self._on_save = on_save
+        self._data_pass = data_pass
         self._has_loaded = False
         self._names = {"weight", "bias"}  # The last parts of the parameters' names.
         self._shape: torch.Size | None = None  # Of the largest parameter.
@@ -140,6 +147,12 @@ class ScriptSaves:
             self._thread = threading.get_ident()
             self._shape = max((each.shape for each in trained_parameters(optimizer)), key=math.prod, default=None)
 
+    def model_called(self, arguments: Any) -> None:
+        """Sample the first inputs after a save, unless they begin a pass, which may rightly be like the first one."""
+        if self._saves and (save := self._saves[-1]).data_pass is not None:
+            save.next_batch = sample(arguments) if save.data_pass == self._data_pass() else None
+            save.data_pass = None
+
     def is_ready(self) -> bool:
         """Return True if `take` has all saves."""
         return all(each.checksum.is_ready() for each in list(self._saves))
@@ -164,7 +177,7 @@ class ScriptSaves:
     def _begin(self, target: object) -> AfterCall:
         is_training_thread = self._thread == threading.get_ident()
         checksum = Checksum(self._optimizer() if is_training_thread else None)
-        save = _Save(self._steps(), checksum, _path(target), time.monotonic())
+        save = _Save(self._steps(), checksum, _path(target), time.monotonic(), data_pass=self._data_pass())
         return partial(self._ended, save, id(sys.exc_info()[1]))
 
     @fail_safe("saves")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -30,6 +30,7 @@ class LoaderIteration:
     state: LoaderState = LoaderState.RUNNING  # During its next draw.
     started_at: float = 0.0
     drawn_at: float = 0.0  # Of its latest batch that was not known to be for an evaluation.
+    token: object = field(default_factory=object)  # It tells this iterator from all others.
 
 
 class TimedLoaders:
@@ -49,6 +50,10 @@ class TimedLoaders:
         entry_points.observe(entry_points.ITERATOR_RESET, self._reset)
         entry_points.observe(entry_points.ITERATOR_NEXT, self._draw)
         entry_points.observe(entry_points.ITERATOR_SHUTDOWN, self._shut_down)
+
+    def training_pass(self) -> object:
+        """Return a value that differs for each pass over the training's loader, or None if none has been read."""
+        return (self.training.token, self.training.started_at) if self.training.drawn_at else None
 
     def step_ended(self, _: int = 0) -> None:
         """Reset the counts for the next step."""

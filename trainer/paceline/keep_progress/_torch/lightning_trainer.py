@@ -21,7 +21,7 @@ from paceline.base._torch import compat
 from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.keep_progress import fingerprints
 from paceline.keep_progress._torch.replaced import replaced, wrapped
-from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
+from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
 from paceline.keep_progress.kept_state import TrainedObjects
 from paceline.keep_progress.start_plan import CallDescription
@@ -181,7 +181,7 @@ class KeptFit:
             original(call.checkpoint or path, *arguments)
 
     def _wrap_loops(self) -> None:
-        delete_at_end(self, self._wrappers)
+        self._wrappers.push(partial(self._call.end, self))
         self._wrap(self._trainer, save_checkpoint=self._save)
         self._wrap(self._trainer.strategy, remove_checkpoint=self._defer_removal)
         self._wrap(self._trainer._checkpoint_connector, restore_training_state=self._restore_training_state)

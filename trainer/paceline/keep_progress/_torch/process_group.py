@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from paceline.base import json_text
 from paceline.base._torch import device as devices
 from paceline.keep_progress.agreement import RankGroup
 
@@ -28,12 +31,12 @@ def from_first_rank(text: str) -> str:
     return texts[0]
 
 
-def from_all_ranks(flag: bool) -> list[bool]:
-    """Return every rank's flag."""
-    flags = [flag] * current().size
-    if len(flags) > 1:
-        dist.all_gather_object(flags, flag)
-    return flags
+def from_all_ranks(value: object) -> list[Any]:
+    """Return every rank's value, as JSON would hold it, because the script may lack Paceline's classes."""
+    texts = [json_text.dumps(value)] * current().size
+    if len(texts) > 1:
+        dist.all_gather_object(texts, texts[0])
+    return list(map(json.loads, texts))
 
 
 def check_collectives(device: torch.device) -> str:

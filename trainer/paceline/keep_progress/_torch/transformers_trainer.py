@@ -23,7 +23,7 @@ from paceline.base._torch import compat
 from paceline.keep_progress import generators, identity
 from paceline.keep_progress._torch.replaced import do_nothing, replaced, wrapped
 from paceline.keep_progress.data_position import RECENT
-from paceline.keep_progress.framework_call import FrameworkCall, delete_at_end
+from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
 from paceline.keep_progress.kept_state import TrainedObjects
 from paceline.keep_progress.start_plan import CallDescription
@@ -126,7 +126,7 @@ class KeptTrainer:
         wrap(trainer.callback_handler, on_train_begin=self._on_train_begin, on_epoch_begin=self._on_epoch_begin)
         wrap(module, skip_first_batches=self._skip, rotate_checkpoints=self._defer_rotation)
         wrap(trainer, _rotate_checkpoints=self._defer_rotation)  # Its place before Transformers 5.
-        delete_at_end(self, wrappers)
+        wrappers.push(partial(call.end, self))
         if call.checkpoint:
             _accept_numbered_cpus()
         if call.part is not None:

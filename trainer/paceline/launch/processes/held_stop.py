@@ -4,10 +4,11 @@ The pod's supervisor or the local runner creates the folder. It also holds the s
 command, whose wrapper does.
 """
 
+import os
 import signal
 import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -15,7 +16,7 @@ from paceline.base.terminal import script_warnings, standard_streams
 from paceline.keep_progress import saves
 from paceline.keep_progress.stop_folder import PEER_FAILED, VARIABLE, StopFolder, StopSettings, StopStage
 from paceline.launch.processes import tree
-from paceline_core.lifecycle.launch import ProcessSettings
+from paceline_core.lifecycle.launch import LIMITED_DISK, ProcessSettings
 from paceline_core.manifest import results_policy
 
 AGREEMENT_SHARE = 0.5  # Of the grace period.
@@ -26,7 +27,7 @@ NOT_TRAINING = "no rank here is in a training loop whose progress can be kept"
 NO_ANSWER = "the ranks have not answered"
 
 
-def prepare(launch: ProcessSettings, parents: Iterable[str], saves_folder: str = "") -> StopSettings | None:
+def prepare(launch: ProcessSettings, parents: Sequence[str], saves_folder: str = "") -> StopSettings | None:
     """Create a worker's folder in the first of `parents` that allows it, and return the settings for its ranks."""
     for parent in parents:
         with suppress(OSError):
@@ -38,6 +39,9 @@ def prepare(launch: ProcessSettings, parents: Iterable[str], saves_folder: str =
                 is_in_pod=launch.uid is not None,
                 stores_working_directory=launch.results is not None and results_policy.is_stored(launch.results),
                 saves=saves_folder,
+                save_seconds=launch.spec.run_policy.extra_save_seconds,
+                staging=parents,
+                may_stage_on_disk=LIMITED_DISK not in os.environ,
             )
     standard_streams.say(script_warnings.PREFIX + NO_FOLDER)
     return None
