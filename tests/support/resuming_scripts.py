@@ -123,7 +123,9 @@ SHUFFLED_EPOCHS = edited(DATA_AGAIN, {"torch.randn(200, 4), 8)": "torch.randn(80
 LOAD = "part.load_state_dict(saved[name])"
 HALF_PRECISION = edited(LOADER, {'step = saved["step"]': 'step = saved["step"]\n    model.bfloat16().float()'})
 FIRST_WEIGHTS = edited(LOADER, {LOAD: f"part is model or {LOAD}"})
-ONE_LAYER_LOST = edited(LOADER, {'step = saved["step"]': 'step = saved["step"]\n    model[0][2].bias.data.fill_(-5)'})
+ONE_LAYER_LOST = edited(
+    LOADER, {'step = saved["step"]': 'step = saved["step"]\n    model[0][2].bias.data.sub_(5 * (START == 2))'}
+)
 SCHEDULE_AGAIN = edited(
     with_scheduler(LOOP, "torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.9**step)"),
     {"while step <": "optimizer.param_groups[0]['lr'] = 0.01\nwhile step <"},

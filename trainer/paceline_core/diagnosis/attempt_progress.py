@@ -32,6 +32,7 @@ class SavedWeights:
     next_batch: Annotated[Token, "A checksum of the next batch, unless that began a pass over the data."] = ""
     next_loss: Annotated[Number | None, "The loss of the next step."] = None
     next_rate: Annotated[Number | None, "The learning rate of the next step."] = None
+    loss_noise: Annotated[Number | None, "The mean change of the loss from one of the last steps to the next."] = None
 
 
 @dataclass(frozen=True)

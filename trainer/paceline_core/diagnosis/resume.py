@@ -14,7 +14,7 @@ Anything else is unknown.
 import math
 from typing import NamedTuple
 
-from paceline_core.diagnosis.attempt_progress import StepOrigin
+from paceline_core.diagnosis.attempt_progress import SavedWeights, StepOrigin
 from paceline_core.diagnosis.health import HealthReason, HealthWarning
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.script_progress import Framework, StartEvidence
@@ -37,7 +37,7 @@ HOW_TO_RESTORE_OPTIMIZER: dict[str, str] = {
 }
 WITH_HANDLER = "with runPolicy.keepProgress, a SIGTERM handler can also save before a stop"
 PATH_LENGTH = 120
-LOSS_TOLERANCE = 0.2
+LOSS_NOISES = 4  # A repeated step's loss may exceed the earlier one by this many of its usual changes.
 RATE_TOLERANCE = 1e-3
 
 
@@ -46,6 +46,7 @@ class FirstStep(NamedTuple):
 
     loss: float | None = None
     rate: float | None = None
+    loss_noise: float | None = None  # See `SavedWeights`.
 
 
 class StartingPoint(NamedTuple):
@@ -155,20 +156,26 @@ def differences(start: StartEvidence, first: FirstStep, step: int | None, earlie
     if save.checksum and start.weights and save.checksum != start.weights:
         if start.weights == earlier.first_checksum:
             found.append("its weights are those with which the training began: load the model's state too")
-        elif save.next_batch in ("", start.batch) and _differ(first.loss, save.next_loss, LOSS_TOLERANCE):
+        elif save.next_batch in ("", start.batch) and _is_worse(first.loss, save):
             losses = f"{first.loss:.4g} instead of {save.next_loss:.4g}"
             found.append(f"its weights are not the saved ones, and its first loss is {losses}: load all of them")
     if start.batch and start.batch == earlier.first_batch and save.next_batch not in ("", start.batch):
         found.append("its data begins again with the training's first batch: skip the batches that it has read")
-    if _differ(first.rate, save.next_rate, RATE_TOLERANCE):
+    if (
+        first.rate is not None
+        and save.next_rate is not None
+        and not math.isclose(first.rate, save.next_rate, rel_tol=RATE_TOLERANCE)
+    ):
         rates = f"{first.rate:.4g} instead of {save.next_rate:.4g}"
         found.append(f"its first learning rate is {rates}: unless you have changed it, load the scheduler's state too")
     message = f"the script resumed at step {save.step:,}, but {'; and '.join(found)}"
     return [HealthWarning(HealthReason.RESUME_DIFFERS, message)] if found else []
 
 
-def _differ(own: float | None, earlier: float | None, tolerance: float) -> bool:
-    return own is not None and earlier is not None and not math.isclose(own, earlier, rel_tol=tolerance)
+def _is_worse(loss: float | None, save: SavedWeights) -> bool:
+    if loss is None or save.next_loss is None or not save.loss_noise:
+        return False
+    return loss > save.next_loss + LOSS_NOISES * save.loss_noise
 
 
 def _started_over(

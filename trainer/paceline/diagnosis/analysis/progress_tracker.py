@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from paceline.base.terminal.text import printable
@@ -34,6 +35,7 @@ from paceline_core.diagnosis.time_spent import DELIVERY_SECONDS
 
 HOLD_SECONDS = 10.0  # The longest wait for rank 0's evidence, or for the ledger of the earlier attempts.
 RECENT_STEPS = 200
+NOISE_STEPS = 20
 EarlierLedger = Callable[[], Ledger | None]  # It returns None while nothing is known about the earlier attempts.
 
 
@@ -235,10 +237,10 @@ class ProgressTracker:
         wanted = {0, *(each.step for each in self._evidence.saves)} if self._evidence else {0}
         self._next_steps = {step: each for step, each in self._next_steps.items() if step in wanted}
         if missing := wanted - self._next_steps.keys():
-            for row in (*self._recent, *rows):
+            known = [*self._recent, *rows]
+            for count, row in enumerate(known, 1):
                 if row.step - 1 in missing:
-                    rate = next((each.learning_rate for each in row.optimizers if each.number == 1), None)
-                    self._next_steps[row.step - 1] = FirstStep(*map(_bounded, (row.losses().get(1), rate)))
+                    self._next_steps[row.step - 1] = _figures(known[max(0, count - NOISE_STEPS) : count])
         self._recent.extend(rows)
 
     def _is_on_pod_disk(self, save: SeenSave) -> bool:
@@ -274,6 +276,15 @@ class ProgressTracker:
 
 def _is_staged(save: SeenSave) -> bool:
     return f"/{STAGING_PREFIX}" in save.path
+
+
+def _figures(rows: Sequence[ReportedStep]) -> FirstStep:
+    """Return the figures of the last of these steps."""
+    rate = next((each.learning_rate for each in rows[-1].optimizers if each.number == 1), None)
+    losses = [loss for row in rows if (loss := row.losses().get(1)) is not None]
+    changes = [abs(after - before) for before, after in pairwise(losses)]
+    noise = sum(changes) / len(changes) if len(changes) >= NOISE_STEPS // 4 else None
+    return FirstStep(*map(_bounded, (rows[-1].losses().get(1), rate, noise)))
 
 
 def _bounded(value: object) -> float | None:

@@ -81,6 +81,7 @@ class _Save:
     ended: float = 0.0
     data_pass: object = None  # The one in which it was made, until the model is called again.
     next_batch: StepInputs | None = None
+    is_followed: bool = False  # The step after it has ended.
 
     @cached_property
     def disk(self) -> tuple[bool, bool]:
@@ -149,7 +150,12 @@ class ScriptSaves:
 
     def model_called(self, arguments: Any) -> None:
         """Sample the first inputs after a save, unless they begin a pass, which may rightly be like the first one."""
-        if self._saves and (save := self._saves[-1]).data_pass is not None:
+        if not self._saves or (save := self._saves[-1]).is_followed:
+            return
+        if self._steps() > save.step:  # Report the step after it before a crash can lose that.
+            save.is_followed = True
+            self._on_save()
+        elif save.data_pass is not None:
             save.next_batch = sample(arguments) if save.data_pass == self._data_pass() else None
             save.data_pass = None
 
