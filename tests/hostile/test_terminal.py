@@ -60,7 +60,7 @@ def test_only_script_output_is_printed_unescaped(capsys: pytest.CaptureFixture[s
     out = capsys.readouterr().out
     check_output(out)
     assert "[red]?[31m" in out
-    display.line("worker-0", "\x1b[32mgreen")
+    display.lines("worker-0", ["\x1b[32mgreen"])
     assert "\x1b[32mgreen" in capsys.readouterr().out
 
 

@@ -64,7 +64,7 @@ def test_progress_bar_reaches_log_and_display_while_drawn(tmp_path: Path, monkey
     draws = "import sys, time\nfor i in range(1000): sys.stdout.write(f'\\r{i}%'); sys.stdout.flush(); time.sleep(0.05)"
     shown: list[str] = []
     start = Start("worker-0", [sys.executable, "-c", draws], {}, tmp_path, tmp_path / "log", tmp_path / "failure", ())
-    replica = Replica(start, lambda _, line: shown.append(line))
+    replica = Replica(start, lambda _, lines: shown.extend(lines))
     try:
         eventually(lambda: len(shown) > 2)
         assert replica.code() is None

@@ -2,7 +2,7 @@
 
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -58,10 +58,10 @@ class Collector(Display):
         self.straggler: Verdict | None = None
         self.error = ""
 
-    def line(self, name: str, line: str) -> None:
-        """Call the `found` callback if this line of output contains a finding."""
+    def lines(self, name: str, lines: Sequence[str]) -> None:
+        """Call the `found` callback for each line of output that contains a finding."""
         del name
-        if (finding := CheckRow.from_line(line)) is not None:
+        for finding in filter(None, map(CheckRow.from_line, lines)):
             self._found(finding)
 
     def failure(self, failure: Failure) -> None:

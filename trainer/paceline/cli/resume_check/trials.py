@@ -64,14 +64,15 @@ class QuietDisplay(Display):
         self.save_error = ""
         self.output = deque[str](maxlen=KEPT_LINES)
 
-    def line(self, name: str, line: str) -> None:
+    def lines(self, name: str, lines: Sequence[str]) -> None:
         """Record the reason for a failed save, and worker 0's last lines.
 
         All other output is only in the run's logs.
         """
         if name == "worker-0":
-            self.output.append(line)
-        self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
+            self.output.extend(lines)
+        for line in lines:
+            self.save_error = self.save_error or line.partition(NOT_SAVED)[2]
 
     def note(self, text: str) -> None:
         """Show a note, such as that of a replacement, but no advice on how to stop or resume an interrupted run."""

@@ -9,9 +9,12 @@ from typing import Any
 
 import msgspec
 from rich.console import Group
+from rich.control import strip_control_codes
 from rich.live import Live
 from rich.markup import escape
+from rich.segment import Segment, Segments
 from rich.spinner import Spinner
+from rich.style import Style
 
 from paceline.base import json_text
 from paceline.base.terminal.standard_console import standard_console
@@ -47,8 +50,8 @@ class Display:
     def note(self, text: str) -> None:
         """Show an informational message."""
 
-    def line(self, name: str, line: str) -> None:
-        """Show one line of a process's output."""
+    def lines(self, name: str, lines: Sequence[str]) -> None:
+        """Show lines of a process's output. The process waits meanwhile, once its pipe is full."""
 
     def waits(self) -> None:
         """Show that the processes do not respond yet."""
@@ -100,9 +103,12 @@ class TextDisplay(Display):
         """Print an informational message."""
         self._print(f"[dim]{_shown(text)}[/]")
 
-    def line(self, name: str, line: str) -> None:
-        """Print a line of a process's output after its name, keeping any colours in it."""
-        self._print(f"[cyan]{escape(f'[{name}]')}[/] {escape(line)}")
+    def lines(self, name: str, lines: Sequence[str]) -> None:
+        """Print each line after its process's name, keeping any colours in it. Rich would take long to lay it out."""
+        prefix = Segment(f"[{name}]", Style(color="cyan"))
+        parts = [part for line in lines for part in (prefix, Segment(f" {strip_control_codes(line)}\n"))]
+        with self._lock:
+            self._console.print(Segments(parts), crop=False)
 
     def waits(self) -> None:
         """Print a waiting message periodically. A terminal shows a spinner instead."""
@@ -197,9 +203,9 @@ class JsonDisplay(Display):
         """Emit a `note` event."""
         self._emit("note", {"text": text})
 
-    def line(self, name: str, line: str) -> None:
-        """Emit a `log` event."""
-        self._emit("log", {"replica": name, "line": line})
+    def lines(self, name: str, lines: Sequence[str]) -> None:
+        """Emit a `log` event for each line."""
+        self._emit("log", *({"replica": name, "line": line} for line in lines))
 
     def waits(self) -> None:
         """Emit nothing, because there is no data yet."""
@@ -216,9 +222,9 @@ class JsonDisplay(Display):
         """Emit a `result` event."""
         self._emit("result", result.to_json())
 
-    def _emit(self, event: str, value: Mapping[str, Any]) -> None:
+    def _emit(self, event: str, *values: Mapping[str, Any]) -> None:
         with self._lock:
-            sys.stdout.write(json_text.dumps({"event": event, **value}) + "\n")
+            sys.stdout.write("".join(json_text.dumps({"event": event, **value}) + "\n" for value in values))
             sys.stdout.flush()
 
 

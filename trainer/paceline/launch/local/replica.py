@@ -16,7 +16,7 @@ from paceline_core.failures.ends import End
 from paceline_core.failures.explanation import describe_exit
 from paceline_core.failures.symptoms import SIGNALLED
 
-ShowLine = Callable[[str, str], None]
+ShowLines = Callable[[str, Sequence[str]], None]
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Replica(Child):
     it.
     """
 
-    def __init__(self, start: Start, show: ShowLine) -> None:
+    def __init__(self, start: Start, show: ShowLines) -> None:
         log = BufferingLog(start.log, start.is_replacement)
         super().__init__(start.name, _process(start), start.failure, HeldStop.of(start.environment), start.is_wrapped)
         self.start = start
@@ -52,8 +52,8 @@ class Replica(Child):
         self.exit_is_harmless = False  # If set, the process needs no replacement, however it exits.
 
         def show_lines(lines: list[bytes]) -> None:
-            for line in lines:
-                show(start.name, line.decode(errors="replace"))
+            if lines:
+                show(start.name, [line.decode(errors="replace") for line in lines])
 
         self.output.copy(self.process.stdout, show_lines, log)
 

@@ -78,7 +78,7 @@ def _run(request: Request, display: Display, umask: int) -> int:
                     # Wait for disk space only after a restart, when there is progress to lose.
                     is_over=lambda: not history.restarts or interrupts.once(),
                 )
-                processes.start(monitor.show_line)
+                processes.start(monitor.show_lines)
                 monitor.wait_for_exit()
             except (SpecError, OSError) as error:  # Problems that the preflight checks cannot detect.
                 if isinstance(error, SpecError) and not history.restarts:

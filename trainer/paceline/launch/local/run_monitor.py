@@ -18,6 +18,7 @@ import json
 import signal
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -115,10 +116,11 @@ class RunMonitor:
             self._over.set()
             poller.join(POLL_SECONDS + 2)
 
-    def show_line(self, name: str, line: str) -> None:
-        """Show one line of a process's output, and keep its warning for the summary."""
-        self._history.warnings.add_line(line)
-        self._display.line(name, line)
+    def show_lines(self, name: str, lines: Sequence[str]) -> None:
+        """Show lines of a process's output, and keep their warnings for the summary."""
+        for line in lines:
+            self._history.warnings.add_line(line)
+        self._display.lines(name, lines)
 
     def _rest(self) -> None:
         """Sleep until the next poll, but return after one tick if something needs attention, such as an exit."""
@@ -265,7 +267,7 @@ class RunMonitor:
             self._began = time.monotonic()
         try:
             for member in lost:
-                self._processes.start_replacement(member, self.show_line)
+                self._processes.start_replacement(member, self.show_lines)
         except SpecError as error:  # Another process has taken the coordinator's port.
             self._failure = runner_failure(replica.name, str(error))
             self._verdict = self._history.judge([End(replica.name, message=str(error), is_killed=True)])

@@ -26,7 +26,7 @@ from paceline.launch.local import ports
 from paceline.launch.local.certificates import RunCertificates
 from paceline.launch.local.gpus import gpus, gpus_of, own_nccl_host
 from paceline.launch.local.preflight import ARRIVALS, Request
-from paceline.launch.local.replica import Replica, ShowLine, Start
+from paceline.launch.local.replica import Replica, ShowLines, Start
 from paceline.launch.processes import held_stop, orphan_killer, tree
 from paceline_core.errors import SpecError
 from paceline_core.failures import launcher_hints, world_size
@@ -100,7 +100,7 @@ class RunProcesses:
         """Return each process's metrics URL."""
         return {name: f"http://{address}/metrics" for name, address in self.addresses.items()}
 
-    def start(self, show: ShowLine) -> None:
+    def start(self, show: ShowLines) -> None:
         """Start the orphan killer, then every process."""
         command = [sys.executable, "-I", "-S", orphan_killer.__file__, self.training_id, str(self._private)]
         self._orphan_killer = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
@@ -112,7 +112,7 @@ class RunProcesses:
         for _, _, listener in self._sockets():
             listener.close()  # The children have inherited them.
 
-    def start_replacement(self, replica: Replica, show: ShowLine) -> None:
+    def start_replacement(self, replica: Replica, show: ShowLines) -> None:
         """Start a replacement for a killed worker or coordinator.
 
         Raises SpecError if the coordinator's port is now taken, because the workers know only that port.
