@@ -89,3 +89,15 @@ def test_large_tensor_that_a_restart_creates_differently_is_noticed():
     first.reference, second.reference = torch.zeros(1 << 16), torch.ones(1 << 16)
     with pytest.raises(ValueError, match=r"Callback\.reference differs"):
         state_of(second).load_state_dict(stored(state_of(first)), CPU)
+
+
+def test_dict_that_gets_an_object_of_a_library_keeps_its_other_values():
+    first, second = Callback(), Callback()
+    for each in (first, second):
+        each.by_mode["eval"] = defaultdict(list)
+    state = state_of(first)
+    first.by_mode["train"]["meter"] = object()
+    first.by_mode["eval"]["loss"].append(0.5)
+    assert state.problem() == ""
+    state_of(second).load_state_dict(stored(state), CPU)
+    assert (second.by_mode["eval"], second.by_mode["eval"]["other"]) == ({"loss": [0.5], "other": []}, [])

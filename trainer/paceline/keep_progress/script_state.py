@@ -24,6 +24,7 @@ from paceline.keep_progress.fingerprints import digest
 FRAMEWORKS = ("torch", "transformers", "peft", "deepspeed", "lightning", "pytorch_lightning", "lightning_fabric")
 MAX_DEPTH = 12
 SMALL_ELEMENTS = 1 << 14
+SMALL_ITEMS = 100
 MAX_ITEMS = 10_000  # A larger container of objects is data.
 CLOCK = re.compile(
     r"(^|_)(time|timestamp|clock|start|started|t0|tic)($|_)"
@@ -60,7 +61,7 @@ class ScriptState:
         self._callbacks = callbacks
         self._others = others
         self._model = model
-        found = self._search()
+        found = self._search(enters_dicts=True)
         self._first = {path: _digest(slot.value) for path, slot in found.slots.items()}
         self._first_objects = {*found.owners, *found.opaque}
         self._changed: set[str] = set()
@@ -94,7 +95,7 @@ class ScriptState:
 
     def load_state_dict(self, state: Mapping[str, Any], device: torch.device) -> None:
         """Restore a result of `state_dict`. Raises ValueError if the state then differs from the saved one."""
-        slots, owners, _ = self._search()
+        slots, owners, _ = self._search(enters_dicts=True)
         for path, parent, key, encoded in state["values"]:
             if parent not in owners:
                 raise ValueError(NOT_RESTORABLE.format(path=parent))
@@ -109,7 +110,8 @@ class ScriptState:
             if path not in slots or _digest(slots[path].value) != expected:
                 raise ValueError(DIFFERS.format(path=path))
 
-    def _search(self) -> FoundState:
+    def _search(self, enters_dicts: bool = False) -> FoundState:
+        """Search the state. A small dict that is still plain may get objects later, so it can be entered too."""
         found = slots, owners, opaque = FoundState({}, {}, {})
         trained = {id(each) for each in (*self._model.parameters(), *self._model.buffers())}
         roots = {
@@ -131,6 +133,8 @@ class ScriptState:
                     continue
                 if generators.is_generator(value) or plain_values.is_plain(value):
                     slots[own_path] = Slot(owner, key, value, path)
+                    if enters_dicts and isinstance(value, dict) and len(value) <= SMALL_ITEMS:
+                        queue.append((own_path, value, depth + 1))
                 elif id(value) not in seen and depth < MAX_DEPTH and _is_followed(value):
                     seen.add(id(value))
                     queue.append((own_path, value, depth + 1))
