@@ -18,3 +18,14 @@ def test_stop_loses_no_step_and_changes_no_weight(tmp_path, name):
     assert "paceline: saved step" in job.output
     assert job.steps() == list(range(1, steps + 1))
     job.assert_same_weights(Job(tmp_path / "control", script, variables=gpus).run("--stall-timeout=100s"))
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_extra_saves_change_no_weight(tmp_path, name):
+    script, _ = SCRIPTS[name]
+    gpus = {"CUDA_VISIBLE_DEVICES": ",".join(visible_gpus(2)), "CUDA_MOCK_LAG_US": "300"}
+    policy = {"keepProgress": True, "extraSaveSeconds": 0.001}
+    job = Job(tmp_path / "saved", f"{script} crash=9", variables=gpus, policy=policy).run()
+    assert (job.result["progress"]["first_step"] > 0, job.result.get("health", [])) == (True, []), job.output
+    job.assert_same_weights(Job(tmp_path / "control", script, variables=gpus).run("--stall-timeout=100s"))

@@ -166,3 +166,19 @@ def test_kept_progress_loses_no_step_to_an_announced_stop(tmp_path, name):
     assert result["progress"]["first_step"] > KILLED_AFTER
     assert (result["version"], result["goodput"]["repeated_steps"], result["warnings"]) == (STEPS, 0, [])
     assert job.final_weights() == control.final_weights() != []
+
+
+@pytest.mark.sweep
+@pytest.mark.real_start
+@pytest.mark.timeout(900)
+def test_crash_under_zero_3_resumes_from_an_extra_save(tmp_path):
+    control = Job(STACKS["trainer-zero-3"], tmp_path / "control")
+    control.run_without_paceline()
+    job = Job(STACKS["trainer-zero-3"], tmp_path / "killed")
+    document = yaml.safe_load(job.text)
+    document["spec"].setdefault("runPolicy", {}).update(keepProgress=True, extraSaveSeconds=0.001)
+    job.text = yaml.safe_dump(document)
+    job.run_through_a_kill()
+    result = json.loads((job.folder / "run/result.json").read_text())
+    assert (result["progress"]["first_step"] > SAVED_STEP, result["warnings"]) == (True, [])
+    assert job.final_weights() == control.final_weights() != []

@@ -16,14 +16,14 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 class Job:
     """A script with its words, such as `with_trainer stop=4`, on two local pods with `keepProgress`."""
 
-    def __init__(self, folder, script, launcher=TORCHRUN, grace=None, variables=None, backoff_limit=None):
+    def __init__(self, folder, script, launcher=TORCHRUN, grace=None, variables=None, policy=None):
         self.folder = folder
         self.variables = runs.environment() | (variables or {})
         name, *words = script.split()
         command = [*(launcher or [sys.executable]), str(SCRIPTS / f"{name}.py"), *words]
         document = runs.command_manifest(command) if launcher else runs.manifest(command, "AllReduce")
         document["spec"]["workers"]["template"]["spec"]["terminationGracePeriodSeconds"] = grace
-        document["spec"]["runPolicy"] |= {} if backoff_limit is None else {"backoffLimit": backoff_limit}
+        document["spec"]["runPolicy"] |= policy or {}
         folder.mkdir(exist_ok=True)
         (folder / "training.yaml").write_text(json.dumps(document))
 

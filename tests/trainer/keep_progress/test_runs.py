@@ -63,7 +63,7 @@ def test_script_without_a_seed_resumes_on_its_own_split(tmp_path):
 
 
 def test_save_that_does_not_load_costs_no_restart_and_no_wrong_weight(tmp_path):
-    job = Job(tmp_path / "stopped", "with_trainer forgets stop=3", backoff_limit=1).run()
+    job = Job(tmp_path / "stopped", "with_trainer forgets stop=3", policy={"backoffLimit": 1}).run()
     job.assert_same_weights(Job(tmp_path / "control", "with_trainer").run("--stall-timeout=100s"))
     assert "optimizer 1's step of parameter 0.0 was not restored" in json.dumps(job.result["health"])
     assert job.steps()[-12:] == list(range(1, 13))

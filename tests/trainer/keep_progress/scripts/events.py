@@ -11,11 +11,14 @@ RANK = int(os.environ.get("RANK", "0"))
 
 
 def step_ended(step, call=1):
-    """Log a step. The first time that rank 1 makes step `stop` of call `call`, stop its pod."""
+    """Log a step. The first time that rank 1 makes step `stop` of call `call`, stop its pod. Likewise `crash`."""
     with open("steps", "a") as file:
         file.write(f"{RANK} {call} {step}\n")
     if Path("slow").exists():
         time.sleep(1.0)
+    if (RANK, str(step)) == (1, WORDS.get("crash")) and not Path("crashed").exists():
+        Path("crashed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
     if (RANK, str(call), str(step)) == (1, WORDS.get("call", "1"), WORDS.get("stop")) and not Path("stopped").exists():
         Path("stopped").touch()
         os.kill(signaled_process(), signal.SIGTERM)
