@@ -63,6 +63,8 @@ EXACT = {
     "trainer-dated-folder": job("trainer", "dated folder, stream", ("stop", 9), ("stop", 12)),
     "trainer-workers": job("trainer", "workers, augmented", ("stop", 9)),
     "trainer-persistent-workers": job("trainer", "workers, persistent, evaluation", ("stop", 6), ("stop", 9)),
+    "trainer-persistent-first-epoch": job("trainer", "workers, persistent", ("stop", 5)),
+    "trainer-own-loader": job("trainer", "own loader", ("stop", 6), ("stop", 11)),
     "lightning": job("lightning", "augmented, average", *STOPS),
     "lightning-two-ranks": job("lightning", "augmented, average, plateau", ("stop", 1), ("stop", 6), ranks=2),
     "lightning-freezing": job("lightning", "freezing, data module", ("stop", 3), ("stop", 14)),

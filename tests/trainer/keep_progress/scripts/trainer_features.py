@@ -29,6 +29,11 @@ class Regression(torch.nn.Module):
         return {"loss": (self.layers(x)[:, 0] - labels).square().mean()}
 
 
+class LazyLoader(torch.utils.data.DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
 class Notes(TrainerCallback):
     def __init__(self, script):
         self.step_ended = script.step_ended
@@ -134,6 +139,16 @@ def train(script):
             script.trains_on(self.state.global_step + 1, next(iter(inputs.values()))[:, 0])
             return super().training_step(model, inputs, *arguments)
 
+        def get_train_dataloader(self):
+            if not script.has("own loader"):
+                return super().get_train_dataloader()
+            options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+            return LazyLoader(self.train_dataset, 4, collate_fn=self.data_collator, **options)
+
+        def _save_checkpoint(self, *arguments, **keywords):
+            self.state.last_folder = self.args.output_dir
+            super()._save_checkpoint(*arguments, **keywords)
+
     set_seed(0)
     model = None
     for call in range(1, 3 if script.has("folds") or script.has("stages") else 2):
@@ -152,6 +167,7 @@ def train(script):
             model, arguments(script), train_dataset=data, eval_dataset=validation, callbacks=callbacks
         )
         result = trainer.train()
+        assert getattr(trainer.state, "last_folder", "out").startswith("out")
         script.step_ended(0)
         script.export("weights", *model.state_dict().values(), *(average.model.parameters() if average.model else ()))
         losses = [each.get("loss", each.get("eval_loss", 0)) for each in trainer.state.log_history]

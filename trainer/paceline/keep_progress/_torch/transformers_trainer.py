@@ -6,7 +6,9 @@ has done so for the epoch too. A callback runs too early for that, which is why 
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import inspect
 import json
 import os
 import sys
@@ -18,6 +20,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from paceline.base._torch import compat
 from paceline.keep_progress import generators, identity
@@ -141,7 +144,10 @@ class KeptTrainer:
         trainer = self._trainer
         settings = {"output_dir": str(folder), "save_only_model": False, "push_to_hub": False}
         rotations = list(self._rotations)
-        with replaced(trainer.args, **settings), replaced(trainer.state, best_global_step=None):
+        # A subclass may note the checkpoint's path in the state, where the script would take it for its own.
+        state = copy.copy(trainer.state)
+        state.best_global_step = None
+        with replaced(trainer.args, **settings), replaced(trainer, state=state, current_flos=trainer.current_flos):
             self._save_checkpoint(trainer.model_wrapped, None)
         self._rotations = rotations
         return folder / f"checkpoint-{trainer.state.global_step}"
@@ -217,7 +223,9 @@ class KeptTrainer:
         started = [trainer.get_eval_dataloader(None if name == "eval" else name) for name in loop["evaluated"]]
         for loader in (*started, *([self._loader] if loop["epoch"] else [])):
             if getattr(loader, "persistent_workers", False):
-                iter(getattr(loader, "base_dataloader", loader))
+                base = getattr(loader, "base_dataloader", loader)
+                # A subclass's generator would start them only at its first batch.
+                (DataLoader.__iter__ if inspect.isgeneratorfunction(base.__iter__) else iter)(base)
         if not loop["is_within_epoch"]:
             self._restore()
         return control
@@ -230,7 +238,9 @@ class KeptTrainer:
     def _skip(self, original: Callable[..., Any], loader: Any, count: int, *arguments: Any) -> Any:
         """Wrap the function that skips batches without reading them. Leave those to the replay that it must read."""
         if self._call.part is not None:
-            must_read_all = not self._has_length() or (self._call.plan.is_data_random and loader.num_workers > 0)
+            # Skipping creates another loader, so persistent workers would start only in the next epoch.
+            has_state = getattr(loader, "persistent_workers", False) or self._call.plan.is_data_random
+            must_read_all = not self._has_length() or (has_state and loader.num_workers > 0)
             count = 0 if must_read_all else max(0, count - RECENT - 1)
         self._call.data.batches = count
         return original(loader, count, *arguments) if count else loader
