@@ -24,8 +24,6 @@ for step in range(STEPS):
 result = scaler.get_scale()
 """
 )
-CLIPPED = "each worker clips its own gradients; `gradients.maxNorm` clips the mean in every mode"
-LOCALLY = {"Synchronous": False}
 HALF = 4e-3  # a half precision forward pass on other parts of a batch
 
 
@@ -83,8 +81,6 @@ for step in range(STEPS):
             scaled("float16", "scaler.unscale_(optimizer); nn.utils.clip_grad_norm_(model.parameters(), 0.1)"),
             {'torch.autocast("cpu", torch.float16)': "torch.enable_grad()"},
         ),
-        compared=LOCALLY,
-        note=CLIPPED,
     ),
     Row(
         "`clip_grad_norm_`",
@@ -97,8 +93,6 @@ for step in range(STEPS):
     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
     optimizer.step()
 """,
-        compared=LOCALLY,
-        note=CLIPPED,
     ),
     Row(
         "`clip_grad_value_`",
@@ -111,8 +105,7 @@ for step in range(STEPS):
     nn.utils.clip_grad_value_(model.parameters(), 0.01)
     optimizer.step()
 """,
-        compared=LOCALLY,
-        note=CLIPPED.split(";")[0],
+        refused={"Synchronous": "cannot apply clip_grad_value_ to the mean gradient"},
     ),
     Row(
         "`gradients.maxNorm`",

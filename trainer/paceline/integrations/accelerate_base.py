@@ -1,8 +1,9 @@
 """The changes to Accelerate that the Accelerate and Trainer integrations share."""
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import accelerate
@@ -10,9 +11,9 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher
 
 from paceline.integrations import environment
+from paceline.training._torch.grad_scaler import would_skip
 from paceline.training.data.loader_processes import survive_sigterm
 from paceline.training.data.sampling import mix
-from paceline.training.worker.framework_loop import clip_grad_norm
 from paceline_core.errors import UsageError
 from paceline_core.modes import WITHOUT_SERVERS
 
@@ -77,7 +78,10 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap a distributed optimizer. Placing its state would fetch it from the servers and load it again."""
         del device_placement
-        return super().prepare_optimizer(optimizer, device_placement=False)
+        prepared = super().prepare_optimizer(optimizer, device_placement=False)
+        if self.scaler is not None and prepared is not optimizer:
+            optimizer.register_step_post_hook(partial(_note_overflow, prepared))
+        return prepared
 
     def prepare_data_loader(self, data_loader: Any, *arguments: Any, **keywords: Any) -> Any:
         """Shard a loader. Its processes outlive SIGTERM, so that the worker can still reach a checkpoint."""
@@ -93,12 +97,14 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
         with environment.training().no_sync():
             yield
 
-    def clip_grad_norm_(self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2) -> Any:
-        """Clip the mean gradient. With parameter servers, the returned norm is that of this worker's gradient."""
-        if norm_type != 2 or self.is_fsdp2:
-            return super().clip_grad_norm_(parameters, max_norm, norm_type)
-        self.unscale_gradients()
-        return clip_grad_norm(environment.training(), parameters, max_norm)
+
+def _note_overflow(prepared: Any, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """Keep the schedule from advancing after an overflow.
+
+    Accelerate takes any call of `step` for an update, but with servers the scaler calls it even after an overflow.
+    """
+    if would_skip(optimizer):
+        prepared._accelerate_step_called = False  # noqa: SLF001
 
 
 def connect_for_mesh(parallelism_config: object | None) -> None:

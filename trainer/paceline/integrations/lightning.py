@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.integrations import environment, lightning_packages
 from paceline.integrations._torch import lightning_loop
@@ -154,7 +153,8 @@ class PacelineStrategy(pl.strategies.ParallelStrategy):  # type: ignore[misc]
         trainer.callbacks.insert(0, self._progress)
         lightning_loop.before_each_fetch(trainer, self._progress.loop.begin_fetch)
         self._loss = StepLoss(environment.training(), self.optimizers[0])
-        self.precision_plugin.clip_gradients = partial(_clip_gradients, self.precision_plugin)
+        # The mixed-precision plugin would take an optimizer on servers for a fused one, and refuse to clip.
+        self.precision_plugin.clip_gradients = partial(pl.plugins.Precision.clip_gradients, self.precision_plugin)
 
     def on_exception(self, exception: BaseException) -> None:
         """Explain the error if Lightning failed to move an embedding table that is on the meta device.
@@ -246,13 +246,3 @@ def _call_closure_first(_: Any, arguments: tuple[Any, ...], keywords: dict[str, 
     with torch.enable_grad():
         closure()
     return arguments, {**keywords, "closure": None}
-
-
-def _clip_gradients(plugin: Any, optimizer: Any, clip_val: float = 0.0, gradient_clip_algorithm: Any = "norm") -> None:
-    """Clip the norm of the workers' mean gradient, even if only the parameter servers have that mean."""
-    if clip_val <= 0:
-        return
-    parameters = trained_parameters(optimizer)
-    is_norm = gradient_clip_algorithm == pl.utilities.GradClipAlgorithmType.NORM
-    if not (is_norm and environment.training().clip_on_servers(parameters, clip_val)):
-        pl.plugins.Precision.clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)

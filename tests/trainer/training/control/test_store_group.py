@@ -63,8 +63,6 @@ with pytest.raises(paceline.UsageError, match="every worker must make the same c
 print("CHECKED")
 """
 CLIPPING = """
-from paceline.training.worker.framework_loop import clip_grad_norm
-
 model = torch.nn.Linear(2, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=1.0))
@@ -72,7 +70,7 @@ for limit, expected in [(1.0, [-0.6, -0.8]), (None, [-3.6, -4.8]), (float("inf")
     optimizer.zero_grad()
     model(torch.tensor([[9.0, 0.0], [0.0, 12.0], [0.0, 0.0]])[rank]).sum().backward()
     if limit is not None:
-        clip_grad_norm(environment.training(), model.parameters(), limit)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), limit)
     optimizer.step()
     assert model.weight[0].tolist() == pytest.approx(expected, abs=1e-5)
 """

@@ -62,6 +62,17 @@ def report_overflow(optimizer: torch.optim.Optimizer) -> None:
         flag.fill_(1.0)
 
 
+def would_skip(optimizer: torch.optim.Optimizer) -> bool:
+    """Return True if the GradScaler that is stepping this optimizer would not have called it in a single process.
+
+    It does call a fused optimizer, which handles an overflow itself.
+    """
+    if not hasattr(optimizer, "found_inf") or vars(optimizer).get("_step_supports_amp_scaling"):
+        return False
+    state = (_step_variables(optimizer) or {}).get("optimizer_state", {})
+    return any(flag.item() for flag in state.get("found_inf_per_device", {}).values())
+
+
 def _step_variables(optimizer: torch.optim.Optimizer) -> Mapping[str, Any] | None:
     steps = (frame.f_locals for frame in callers() if frame.f_code is GradScaler.step.__code__)
     return next((variables for variables in steps if variables.get("optimizer") is optimizer), None)

@@ -3,8 +3,8 @@
 Some writers (`.data`, batch norm, C++ and Triton kernels) do not increment a tensor's version counter, so a few evenly
 spread elements are also compared, bit by bit.
 
-A full checksum would add a pass over memory to every step. In return, the first write through `.data` goes unnoticed if
-it changes none of the sampled elements.
+A first write through `.data` may change none of those. Where that would lose the write, the caller also compares
+checksums, which take a pass over memory.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
@@ -218,10 +218,15 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.view(INTEGERS[tensor.element_size()])
 
 
+def in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """Return `bits` with its dimensions ordered by stride. It is contiguous unless the tensor's memory has gaps."""
+    whole = bits(tensor)
+    return whole.permute(sorted(range(whole.dim()), key=whole.stride, reverse=True))
+
+
 def samples(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return a view of evenly spread elements as integers, or None if the tensor's memory has gaps."""
-    whole = bits(tensor)
-    dense = whole.permute(sorted(range(whole.dim()), key=whole.stride, reverse=True))
+    dense = in_memory_order(tensor)
     if not dense.is_contiguous():
         return None
     flat = dense.view(-1)

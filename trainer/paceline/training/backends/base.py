@@ -1,7 +1,7 @@
 """The interface between the worker's lifecycle and the way in which it trains."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -80,10 +80,6 @@ class TrainingBackend(Backend, ResumeHost):
     @abstractmethod
     def dry_run(self) -> AbstractContextManager[DryRun]:
         """Return a context in which gradients and steps have no effect."""
-
-    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
-        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
-        return False
 
     def prefetch(self, ids: Mapping[torch.nn.Module, torch.Tensor]) -> None:
         """Start pulling the rows that the next step looks up, if the tables are on servers."""

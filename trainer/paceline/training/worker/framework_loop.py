@@ -152,14 +152,3 @@ def adapt_to_framework(training: WorkerTraining) -> None:
     if knobs.local is not None and (knobs.quorum or 0) >= len(knobs.members(launch.world_size)):
         # The others would continue only to the framework's next collective, and a full restart is exact.
         training.restart_all_on_loss("each round of local steps needs all workers")
-
-
-def clip_grad_norm(training: WorkerTraining, parameters: Iterable[torch.Tensor], max_norm: float) -> torch.Tensor:
-    """Clip the workers' mean gradient, and return the norm of this worker's `.grad`."""
-    parameters = list(parameters)
-    if max_norm > 0 and training.clip_on_servers(parameters, max_norm):
-        gradients = (each.grad for each in parameters if each.grad is not None)
-        return torch.nn.utils.get_total_norm(
-            [each.coalesce().values() if each.is_sparse else each for each in gradients]
-        )
-    return torch.nn.utils.clip_grad_norm_(parameters, max_norm)

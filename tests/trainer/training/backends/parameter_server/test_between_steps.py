@@ -323,3 +323,21 @@ def test_full_comparison_detects_unsampled_write() -> None:
     watcher.reset()
     tensor.data[503] = 1.0
     assert watcher.changes() == ([0], [])
+
+
+@pytest.mark.parametrize("layout", ["plain", "transposed", "bfloat16"])
+def test_first_write_to_one_element_through_data_is_kept(tmp_path: Path, layout: str) -> None:
+    def script(worker: Worker) -> float:
+        weight = torch.zeros(50, 50, dtype=torch.bfloat16 if layout == "bfloat16" else None)
+        model = nn.ParameterList([nn.Parameter(weight.t() if layout == "transposed" else weight)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        worker.distribute(model, optimizer)
+        for step in range(3):
+            optimizer.zero_grad()
+            model[0].sum().backward()
+            optimizer.step()
+            if step == 0:
+                model[0].data[1, 1] = 10.0
+        return model[0][1, 1].item()
+
+    assert together(script, tmp_path) == [8.0, 8.0]

@@ -84,6 +84,7 @@ def nothing(weight): pass
 def replaces(weight): weight.grad.data = weight.grad.data * 0
 def clamps(weight): weight.grad.data.clamp_(-1, 1)
 def flips_two_signs(weight): weight.grad.data[100, 101:103] *= -1
+def writes_one_weight(weight): weight.data[100, 101] = 4
 def accumulates(weight): weight.sum().backward()
 def overflows(weight): weight.grad.data[100, 101] = float("inf")
 
@@ -99,7 +100,7 @@ def train(change, dtype, distribute):
         if model.weight.grad.isfinite().all() or distribute is paceline.distribute: optimizer.step()
     return model.weight.detach().cpu()
 
-for change in (nothing, replaces, clamps, flips_two_signs, accumulates, overflows):
+for change in (nothing, replaces, clamps, flips_two_signs, writes_one_weight, accumulates, overflows):
     for dtype in (torch.float32, torch.bfloat16):
         alone = train(change, dtype, lambda *_: None)
         assert torch.equal(train(change, dtype, paceline.distribute), alone), (change, dtype)

@@ -64,7 +64,8 @@ for step in range(STEPS):
     optimizer.zero_grad()
     loss(model, paceline.rank(), step).backward()
     if CLIP:
-        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        for parameter in model.parameters():
+            if parameter.grad is not None: parameter.grad.clamp_(-0.05, 0.05)
     optimizer.step()
     if schedule: schedule.step()
 """
@@ -85,7 +86,9 @@ def one_process(kind: str, clip: bool) -> dict[str, torch.Tensor]:
             optimizer.zero_grad()
             module["loss"](model, rank, step).backward()
             if clip:
-                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                for parameter in model.parameters():
+                    if parameter.grad is not None:
+                        parameter.grad.clamp_(-0.05, 0.05)
             for parameter in model.parameters():
                 if parameter.grad is not None:
                     known = sums.get(parameter)

@@ -99,7 +99,7 @@ def test_max_norm_clips_mean_gradient(tmp_path: Path, shards: int) -> None:
         torch.testing.assert_close(found[name], tensor, rtol=1e-5, atol=1e-6)
 
 
-def test_local_clipping_warns_once_per_worker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_clipping_by_hand_warns_once_per_worker(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def script(worker: Worker) -> None:
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -108,7 +108,7 @@ def test_local_clipping_warns_once_per_worker(tmp_path: Path, caplog: pytest.Log
         for step in range(4):
             optimizer.zero_grad()
             model(batch(step, worker.rank)).square().mean().backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+            next(model.parameters()).grad.clamp_(-0.01, 0.01)
             optimizer.step()
 
     with caplog.at_level(logging.WARNING, "paceline"):
@@ -129,7 +129,7 @@ def test_gradient_accumulation_warns_only_with_clipping(
             for part in range(3):
                 model(batch(step, part)).square().mean().backward()
             if clips:
-                nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+                next(model.parameters()).grad.clamp_(-0.01, 0.01)
             optimizer.step()
 
     with caplog.at_level(logging.WARNING, "paceline"):

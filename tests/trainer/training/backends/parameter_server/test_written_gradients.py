@@ -70,7 +70,7 @@ def test_clipping_warns_only_when_gradients_are_averaged(
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         worker.distribute(model, optimizer)
         model(torch.ones(2, 4)).sum().backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        model.weight.grad.clamp_(-0.1, 0.1)
         optimizer.step()
 
     together(script, tmp_path, workers, strategy=strategy)

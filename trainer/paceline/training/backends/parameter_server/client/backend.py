@@ -1,15 +1,14 @@
 """The backend in which each optimizer step pushes gradients to the servers and pulls the updated parameters."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
 
 from paceline.base._torch.optimizer_hooks import ParameterStates, distribute_optimizer
-from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
 from paceline.training.backends.base import WorkerContext
-from paceline.training.backends.parameter_server.client import table_checks
+from paceline.training.backends.parameter_server.client import clipping, table_checks
 from paceline.training.backends.parameter_server.client.exchange import Exchange, ModelAndOptimizer
 from paceline.training.backends.parameter_server.client.session import ServerSession
 from paceline.training.backends.parameter_server.client.table_group import PendingLookups, TableGroup
@@ -70,17 +69,6 @@ class ParameterServerBackend(ServerSession[Exchange]):
         if exchange.tables and ROW_OPTIMIZERS[exchange.group.signature.optimizer].state:
             self._warn_once(NO_TABLE_STATE)
         return exchange.fetch_optimizer_state()
-
-    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
-        """Have the servers clip the next mean gradient, if these are exactly one optimizer's trainable parameters."""
-        clipped = {parameter for parameter in parameters if parameter.requires_grad}
-        for exchange in self.exchanges:
-            if clipped == {
-                parameter for parameter in trained_parameters(exchange.optimizer) if parameter.requires_grad
-            }:
-                exchange.clip_next_step(max_norm)
-                return True
-        return False
 
     def has_loaded_weights(self) -> bool:
         """Return True if the script has given its parameters other values since the last step."""
@@ -146,6 +134,7 @@ class ParameterServerBackend(ServerSession[Exchange]):
 
     def _hook_steps(self, exchange: Exchange) -> None:
         distribute_optimizer(exchange.optimizer, _RemoteOptimizer(self, exchange))
+        clipping.redirect(exchange)
 
 
 @dataclass(frozen=True)

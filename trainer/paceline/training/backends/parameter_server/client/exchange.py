@@ -40,10 +40,11 @@ from paceline.diagnosis.probe.step_rows import LastStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training._torch.grad_scaler import report_overflow, start_scaling, was_unscaled
-from paceline.training._torch.tensor_watcher import Changed, TensorWatcher
+from paceline.training._torch.tensor_watcher import Changed
 from paceline.training.backends.parameter_server.client.gradient_buckets import GradientBuckets
 from paceline.training.backends.parameter_server.client.local_optimizer_state import LocalOptimizerState
 from paceline.training.backends.parameter_server.client.parameter_targets import Targets
+from paceline.training.backends.parameter_server.client.parameter_watcher import ParameterWatcher
 from paceline.training.backends.parameter_server.client.server_connections import ServerConnections
 from paceline.training.backends.parameter_server.client.shard_connection import (
     Commit,
@@ -66,6 +67,10 @@ from paceline_core.updates.buckets import Bucket, ShardPlan
 
 SHOWN = 3  # The number of changed parameters that a warning names.
 UNSAVED = "this worker's changes after its last step are not saved; only worker-%d's are"
+CLIPPED_TWICE = (
+    "clip_grad_norm_ was called again before optimizer.step(), but parameter servers clip only the step's final "
+    "gradient; if you accumulate gradients, clip once, after the last backward pass"
+)
 Encode = Callable[[Bucket], list[memoryview]]
 log = logging.getLogger("paceline")
 
@@ -172,7 +177,9 @@ class Exchange:
         self.update_seconds = 0.0  # The latest update on the slowest server, and the last step's pulls.
         self._max_norm = math.inf  # The servers clip the mean gradient of the next step to this norm.
         self._ignored = False
-        is_merged = launch.spec.reduces_in_pod or (launch.world_size > 1 and launch.spec.knobs.quorum != 1)
+        self._warn_once = script_warnings.WarnOnce()
+        # An update averages the gradients of several workers.
+        self.is_merged = launch.spec.reduces_in_pod or (launch.world_size > 1 and launch.spec.knobs.quorum != 1)
         self.gradients = self._new_buckets(
             self.parameters,
             group.signature,
@@ -182,12 +189,12 @@ class Exchange:
             gradients.overlap,
             gradients.on_non_finite.checks_gradients,
             self._is_late,
-            is_merged,
+            self.is_merged,
         )
         self._state = LocalOptimizerState(group.optimizer, self.parameters)
         self._join()
         self._is_watched = is_watched
-        self._watcher = TensorWatcher(lambda: self.parameters if is_watched else ())
+        self._watcher = ParameterWatcher(lambda: self.parameters if is_watched else ())
 
     def step(self, local: LocalRound = ONE_GRADIENT, changed: Changed | None = None) -> LastStep:
         """Push this step's gradients, and return when the model holds the parameters for the next forward pass.
@@ -279,6 +286,8 @@ class Exchange:
 
     def clip_next_step(self, max_norm: float) -> None:
         """Have the servers clip the mean gradient of the next step to at most this norm."""
+        if self._max_norm < math.inf:
+            self._warn_once(CLIPPED_TWICE)
         self._max_norm = min(self._max_norm, max_norm)
 
     def resume_after(self, number: int) -> None:

@@ -233,9 +233,9 @@ class GradientBuckets:
             return
         self._warned = True
         script_warnings.warn(
-            "gradients were changed between backward() and step(): with parameter servers, each worker clips its own "
-            "gradient before averaging; to clip the mean, as a single process would, set gradients.maxNorm in the "
-            "manifest instead (docs/scripts.md)"
+            "gradients were changed between backward() and step(): with parameter servers, each worker scales or "
+            "clips its own gradient before averaging; to clip the mean, as a single process would, call "
+            "clip_grad_norm_ or set gradients.maxNorm (docs/scripts.md)"
         )
 
     def _slices(self, bucket: Bucket) -> list[Flat | None]:
