@@ -214,7 +214,10 @@ class Reconciler:
         digest = next((pod.image_digest for pod in pods if pod.is_worker and pod.image_digest), "")
         told = events.of_status(training.get("status", {}), digest)
         keeps_workers = bool(kept_pods.seconds_left(subject.spec, state, clock.now()))
-        links = self._links.follow(key, pods, state.result is not None, told, subject.record is not None, keeps_workers)
+        has_running_pods = any(pod.phase == "Running" for pod in pods)
+        signing_key = await self._applier.certificates.signing_key(subject) if has_running_pods else ""
+        has_record = subject.record is not None
+        links = self._links.follow(key, pods, state.result is not None, told, has_record, keeps_workers, signing_key)
         pods = await _offload(items, in_place.as_reported, pods, links.reports)
         observed = Observed(subject.spec, key.namespace, generation, state, pods, clock.now(), self._settings.decisions)
         observed = replace(observed, linked=links.linked, is_linking=links.is_linking, templates=subject.templates)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from paceline_core.lifecycle import signatures
 from paceline_core.lifecycle.launch import Role
 from paceline_credentials import Authority
 from paceline_operator.objects import credentials, labels, owned
@@ -56,7 +57,7 @@ def test_renewed_certificates_reach_running_pods(trainings: Trainings) -> None:
     wait_for(lambda: "renewed" in trainings.log("lasting-worker-0"), "new files in a pod")
     status = trainings.wait("lasting")
     assert (status["phase"], status["restarts"]) == ("Succeeded", 0)
-    name = labels.secret_name("lasting", trainings.get("lasting")["metadata"]["uid"])
+    name = signatures.secret_name("lasting", trainings.get("lasting")["metadata"]["uid"])
     now = json.loads(trainings.kubectl("get", "secret", name, "-o", "json"))["data"]
     key = f"{labels.replica_name(Role.WORKER, 0)}.cert.pem"
     assert now[key] != secret["data"][key]

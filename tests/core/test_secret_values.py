@@ -32,8 +32,18 @@ WORDS = [
     (["--api-key", f"{S}=="], ["--api-key", R]),
     (["--password", "/abc123"], ["--password", R]),
     (["--token", R, "--api-key", S], ["--token", R, "--api-key", "$(REDACTED_2)"]),
+    (["-c", f"aws configure set aws_secret_access_key {S}; train"], ["-c", f"aws configure set aws_secret_access_key {R}; train"]),
+    (["-c", f"aws --profile a configure set a.aws_session_token '{S}'"], ["-c", f"aws --profile a configure set a.aws_session_token '{R}'"]),
+    (["-c", f"az login --service-principal -u me \\\n -p {S} --tenant t"], ["-c", f"az login --service-principal -u me \\\n -p {R} --tenant t"]),
+    (["-c", f"mc alias set store https://host me {S} && train"], ["-c", f"mc alias set store https://host me {R} && train"]),
+    (["-c", f'mc alias set store "$URL" me "{S}" --api s3v4'], ["-c", f'mc alias set store "$URL" me "{R}" --api s3v4']),
+    (["aws", "configure", "set", "aws_secret_access_key", S], ["aws", "configure", "set", "aws_secret_access_key", R]),
+    (["az", "login", "-u", "me", "-p", f"{S} x"], ["az", "login", "-u", "me", "-p", R]),
+    (["mc", "alias", "set", "store", "http://host", "me", S], ["mc", "alias", "set", "store", "http://host", "me", R]),
 ]  # fmt: skip
 ORDINARY = [
+    ["-c", "aws configure set region eu-west-1; az login --identity; mkdir -p out"],
+    ["-c", 'az login -p "$PASSWORD"\nmc alias set store $URL $USER $SECRET\nmc cp store/a b'],
     ["--tokenizer_name", "gpt2", "--max_new_tokens", "100000", "--eos_token", "<|im_end|>"],
     ["--input_key", "prompt", "data.prompt_key=question", "--key_dim=64", "--use_auth_token", "true"],
     ["--token", "$(HF_TOKEN)", "--ssl-key", "/etc/tls/key.pem", "--hub_private_repo", "--lr", "3e-4"],

@@ -7,9 +7,10 @@ import pytest
 from cryptography import x509
 from kubernetes.aio import client
 
+from paceline_core.lifecycle import signatures
 from paceline_credentials.rotation import RotationStep, Trusted, Validity, next_step
 from paceline_operator.kubernetes_api.certificate_rotation import CertificateRotation
-from paceline_operator.objects import credentials, labels, pods
+from paceline_operator.objects import credentials, pods
 from paceline_operator.objects.pods import Subject
 from tests.operator.api import Api, Object, Operator, run, running
 from tests.operator.builders import a_spec, a_subject
@@ -85,7 +86,7 @@ class Scene:
 
     @property
     def secret(self) -> Object:
-        return self.api.others["secrets"][labels.secret_name("digits", self.subject.uid)]
+        return self.api.others["secrets"][signatures.secret_name("digits", self.subject.uid)]
 
     @property
     def authorities(self) -> list[x509.Certificate]:

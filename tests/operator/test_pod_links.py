@@ -1,15 +1,17 @@
 """The operator restarts pods in place over real connections to simulated entrypoints."""
 
 import asyncio
+import base64
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 
+from paceline_core.lifecycle import signatures
 from paceline_operator.inputs import pod_view
 from paceline_operator.kubernetes_api import pod_links
-from paceline_operator.objects import labels
+from paceline_operator.objects import credentials, labels
 from tests.operator.api import KEY, Api, Operator, run, running
 from tests.support.entrypoints import Entrypoint, Entrypoints
 
@@ -149,3 +151,33 @@ def test_one_namespace_gets_half_of_the_links(monkeypatch: pytest.MonkeyPatch) -
             assert not operator.links._counts
 
     run(test)
+
+
+def test_new_operator_authenticates_its_first_link_with_the_key_that_the_pods_have(monkeypatch):
+    greetings = {}
+
+    async def handle(reader, writer):
+        uid = (await reader.readline()).strip()
+        greetings.setdefault(uid, (await reader.readline()).strip())
+        writer.close()
+
+    async def test(api, client):
+        api.create()
+        await running(api, Operator(client))
+        operator = Operator(client)
+        async with linking(operator, handle, monkeypatch):
+            await until(api, operator, Entrypoints(), lambda: len(greetings) == len(api.pods))
+        for pod in api.pods.values():
+            variables = {each["name"]: each for each in pod["spec"]["containers"][0]["env"]}
+            source = variables[signatures.KEY_VARIABLE]["valueFrom"]["secretKeyRef"]
+            key = base64.b64decode(api.others["secrets"][source["name"]]["data"][source["key"]]).decode()
+            uid = pod["metadata"]["uid"].encode()
+            assert greetings[uid] == signatures.link_password(key, uid)
+
+    run(test)
+
+
+def test_signing_key_is_random_and_outlasts_new_certificates():
+    first, other = (credentials.with_signing_key({"data": {}}, None) for _ in range(2))
+    assert credentials.signing_key(first) != credentials.signing_key(other)
+    assert credentials.with_signing_key({"data": {}}, first) == first

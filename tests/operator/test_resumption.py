@@ -249,7 +249,7 @@ def test_object_store_credentials_come_from_server_template(strategy: str, membe
     assert pods.problems(a_subject(raw)) == []
     (server,) = built_pod(a_subject(raw), role, 0, 0, 0)["spec"]["containers"]
     (trainer,) = built_pod(a_subject(raw), Role.WORKER, 0, 0, 0)["spec"]["containers"]
-    assert server["envFrom"] == secret
+    assert server["envFrom"] == [*secret, {**secret[0], "prefix": "PACELINE_SECRET_"}]  # The copy is for masking.
     assert server["image"] == trainer["image"]
     assert "envFrom" not in trainer
 

@@ -24,7 +24,7 @@ from paceline.launch.local.ports import unused_port
 
 PROGRAM = Path(os.environ.get("PACELINE_CLUSTER", Path.home() / ".cache/paceline-cluster"), "bin", "versitygw")
 NONE_HERE = f"there is no S3 server at {PROGRAM}: `tests/cluster/cluster s3` compiles it (needs Go)"
-ACCESS, SECRET = "paceline", "of-this-test"
+ACCESS, SECRET = "test-access-id", "of-this-test"
 NUMBERS = itertools.count()
 OWN_HEADERS = ("connection", "transfer-encoding", "content-length", "date", "server")
 Hook = Callable[[int, str, str], int | None]

@@ -4,12 +4,13 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from paceline_core.lifecycle import signatures
 from paceline_core.spec import Transport
 from paceline_credentials.rotation import Rotation, RotationStep
 from paceline_operator.kubernetes_api.api_errors import TEMPORARY_ERRORS, Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import Cluster, Key, Object
 from paceline_operator.kubernetes_api.owned_objects import is_current
-from paceline_operator.objects import credentials, labels, owned, owner_references
+from paceline_operator.objects import credentials, owned, owner_references
 from paceline_operator.objects.pods import Subject
 
 RETRY_SECONDS = 60.0  # Delay after a failed read or write.
@@ -39,7 +40,7 @@ class CertificateRotation:
         if subject.spec.security.transport is not Transport.TLS:
             return
         key = Key(subject.namespace, subject.name)
-        name = labels.secret_name(subject.name, subject.uid)
+        name = signatures.secret_name(subject.name, subject.uid)
         known = self._known.get(key)
         version = (subject.uid, subject.scalings)
         if known and known[0] == version and now < known[2]:
@@ -61,6 +62,21 @@ class CertificateRotation:
         if stored is None or not is_current(stored, subject):
             return None
         return {**stored, "metadata": owned.secret(subject, {})["metadata"]}
+
+    async def signing_key(self, subject: Subject) -> str:
+        """Return the training's signing key, or "" if it has none. Its Secret is read only if it is not known yet."""
+        key = Key(subject.namespace, subject.name)
+        stored = self._secrets.get(key)
+        if stored is None or not owner_references.is_owned(stored, subject.uid):
+            stored = None
+            name = signatures.secret_name(subject.name, subject.uid)
+            if subject.spec.security.transport is Transport.TLS:
+                with suppress(*TEMPORARY_ERRORS, ObjectRefused):  # `update` reports these.
+                    stored = await self._cluster.owned("Secret", Key(subject.namespace, name))
+            if stored is None or not owner_references.is_owned(stored, subject.uid):
+                return ""
+            self._secrets[key] = stored
+        return credentials.signing_key(stored)
 
     def forget(self, key: Key) -> None:
         """Drop the state kept for a deleted training."""

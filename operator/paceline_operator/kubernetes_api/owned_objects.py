@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Mapping
 
 import paceline_credentials
+from paceline_core.lifecycle import signatures
 from paceline_core.spec import Transport
 from paceline_operator.kubernetes_api.api_errors import Conflict, ObjectRefused
 from paceline_operator.kubernetes_api.cluster import LISTED, Cluster, Key, Object
@@ -112,7 +113,7 @@ class OwnedObjects:
         With many workers, the Secret takes a megabyte.
         """
         old = None
-        name = labels.secret_name(subject.name, subject.uid)
+        name = signatures.secret_name(subject.name, subject.uid)
         if subject.scalings:
             old = await self._cluster.owned("Secret", Key(subject.namespace, name))
             if old is not None and is_current(old, subject):
@@ -126,7 +127,7 @@ class OwnedObjects:
             workers = credentials.workers(subject.spec)
             seconds = subject.spec.security.certificate_seconds
             issued = await asyncio.to_thread(paceline_credentials.issue, subject.name, servers, workers, seconds)
-            before = owned.secret(subject, issued)
+            before = credentials.with_signing_key(owned.secret(subject, issued), old)
         if old is None:
             await self._cluster.create_owned(before)
         else:  # The old Secret is for another worker count, and its pods are gone.

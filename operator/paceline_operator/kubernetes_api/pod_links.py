@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from paceline_core.lifecycle import signatures
 from paceline_core.lifecycle.in_place import (
     EVENTS,
     EVENTS_BYTES,
@@ -76,6 +77,7 @@ class _Link:
     uid: str
     ip: str
     new_until: float  # Monotonic time. 0 after the first try.
+    signing_key: str = ""
     task: asyncio.Task[None] | None = None
     writer: asyncio.StreamWriter | None = None  # Set from a connection's first report until it breaks.
     received: Received | None = None
@@ -120,6 +122,7 @@ class PodLinks:
         events: Events | None = None,
         has_record: bool = False,
         keeps_workers: bool = False,
+        signing_key: str = "",
     ) -> Links:
         """Link to those of a training's pods that take orders and run, and return what they have reported.
 
@@ -140,6 +143,7 @@ class PodLinks:
             links[uid] = _Link(uid, wanted[uid], now + LINKING_SECONDS)
             self._counts[key.namespace] += 1
         for link in links.values():
+            link.signing_key = signing_key
             if link.task is None or link.task.done():  # kopf cancels all tasks when its watches restart.
                 link.task = self._tasks.create_task(self._keep_open(key, link))
             pod = running[link.uid]
@@ -219,6 +223,8 @@ class PodLinks:
                 reader, writer = await asyncio.open_connection(link.ip, LINK_PORT, limit=LONGEST_REPORT)
                 _keep_alive(writer.get_extra_info("socket"))
                 writer.write(f"{link.uid}\n".encode())
+                if link.signing_key:
+                    writer.write(signatures.link_password(link.signing_key, link.uid.encode()) + b"\n")
                 line = await reader.readuntil()
             link.is_released = False
             link.events = None

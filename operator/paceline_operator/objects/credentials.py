@@ -5,9 +5,11 @@ All of a training's certificates are in one Secret, created by one write, and a 
 
 import base64
 import math
+import secrets
 from collections.abc import Mapping
 from typing import Any
 
+from paceline_core.lifecycle import signatures
 from paceline_core.lifecycle.launch import Role
 from paceline_core.spec import TrainingSpec
 from paceline_credentials import AUTHORITY, CERTIFICATE, FILES
@@ -49,6 +51,17 @@ def secret_data(issued: Mapping[str, Mapping[str, bytes]]) -> dict[str, str]:
     """Return the Secret's data for these certificates. The CA certificate is stored once."""
     data = {_key(name, file): text for name, files in issued.items() for file, text in files.items()}
     return {name: base64.b64encode(text).decode() for name, text in data.items()}
+
+
+def with_signing_key(secret: Object, earlier: Object | None) -> Object:
+    """Return the Secret with a signing key. That of an earlier version is kept, because it has signed stored files."""
+    key = signing_key(earlier) or secrets.token_hex(32)
+    return {**secret, "data": {**secret["data"], signatures.SECRET_ITEM: base64.b64encode(key.encode()).decode()}}
+
+
+def signing_key(secret: Object | None) -> str:
+    """Return the key in a training's Secret, or "" if there is none."""
+    return base64.b64decode((secret or {}).get("data", {}).get(signatures.SECRET_ITEM, "")).decode(errors="replace")
 
 
 def public(spec: TrainingSpec, secret: Object) -> tuple[bytes, bytes]:

@@ -46,11 +46,6 @@ def replica_name(role: Role, ordinal: int) -> str:
     return f"{role}-{ordinal}"
 
 
-def secret_name(training: str, uid: str) -> str:
-    """Return the name of a training's Secret. A later training with the same name gets a different one."""
-    return f"{training}-tls-{uid[:8]}"
-
-
 def of_training(training: str) -> dict[str, str]:
     """Return the labels shared by all objects of a training."""
     return {TRAINING: training, MANAGED_BY: "paceline"}

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from paceline_core.lifecycle import signatures
 from paceline_core.manifest.cluster_rules import LINK_PORT, WIRE_PORT
 from paceline_core.spec import Transport
 from paceline_operator.objects import credentials, labels
@@ -39,7 +40,7 @@ def secret(subject: Subject, issued: Mapping[str, Mapping[str, bytes]]) -> Objec
         "kind": "Secret",
         "metadata": {
             **subject.metadata,
-            "name": labels.secret_name(subject.name, subject.uid),
+            "name": signatures.secret_name(subject.name, subject.uid),
             "annotations": annotations,
         },
         "type": "Opaque",

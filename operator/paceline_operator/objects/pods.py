@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from paceline_core.lifecycle import command_variables, default_variables, devices, injection
+from paceline_core.lifecycle import command_variables, default_variables, devices, injection, secret_sources, signatures
 from paceline_core.lifecycle import in_place as contract
 from paceline_core.lifecycle.in_place import Order, OrderAction
 from paceline_core.lifecycle.injection import Injection
@@ -161,6 +161,7 @@ class PodBuilder:
         runs_runtime = role is Role.COORDINATOR and role_templates.coordinator_runs_runtime(subject.spec, injected)
         start = injection.IN_RUNTIME_IMAGE if runs_runtime else injection.start(injected.python if injected else None)
         main = _container(subject, container, launch, has_host_ipc, self._takes_orders, start)
+        main = secret_sources.named_in(main, template["spec"].get("volumes", ()))
         takes_events = record_policy.VARIABLE in launch.extra or role is not Role.WORKER
         if takes_events and not (self._takes_orders or _has_link_port(template["spec"])):
             main["env"] = [{"name": contract.ADDRESS, "value": f"{EVERYWHERE}:{LINK_PORT}"}, POD_ID, *main["env"]]
@@ -366,6 +367,7 @@ def _container(
             *(_from_sources(environment.keys() - own) if container.get("envFrom") else ()),
             *({"name": k, "value": v} for k, v in environment.items() if k not in own),
             NODE,
+            *([_signing_key(subject)] if launch.tls else []),
             *container.get("env", ()),
         ],
         "ports": _with_ports(container.get("ports", ()), _ports(launch, subject.spec)),
@@ -386,6 +388,12 @@ def _container(
     if mounts:
         out["volumeMounts"] = mounts
     return out
+
+
+def _signing_key(subject: Subject) -> Object:
+    """Return the `env` entry with the training's signing key. It is optional, because a Secret may predate the key."""
+    source = {"name": signatures.secret_name(subject.name, subject.uid), "key": signatures.SECRET_ITEM}
+    return {"name": signatures.KEY_VARIABLE, "valueFrom": {"secretKeyRef": {**source, "optional": True}}}
 
 
 def _from_sources(names: Collection[str]) -> list[Object]:
@@ -458,7 +466,7 @@ def _pod_spec(subject: Subject, template_spec: Mapping[str, Any], main: Object, 
 def _certificate_volume(subject: Subject, role: Role, ordinal: int) -> list[Object]:
     if subject.spec.security.transport is not Transport.TLS:
         return []
-    name = labels.secret_name(subject.name, subject.uid)
+    name = signatures.secret_name(subject.name, subject.uid)
     items = credentials.items(subject.spec, role, ordinal)
     return [{"name": TLS_VOLUME, "secret": {"secretName": name, "items": items}}]
 

@@ -1,5 +1,6 @@
 """`paceline profile` records a worker's next steps, and never harms its training."""
 
+import base64
 import gzip
 import json
 import subprocess
@@ -21,6 +22,7 @@ from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.http_pages import serve
 from paceline.training.worker import step_profiler
 from paceline.training.worker.step_profiler import StepProfiler
+from paceline_core.lifecycle import signatures
 from paceline_core.modes import MODES
 from paceline_core.reporting import profiling
 from paceline_core.spec import Level
@@ -29,7 +31,8 @@ from tests.support.runs import LONGEST_SECONDS, command, environment, eventually
 
 pytestmark = pytest.mark.slow  # The first use of torch.profiler imports the compiler.
 
-OTHER = f"id={'0' * 32}"
+KEY = signatures.profile_key("signing key")
+OTHER = f"id={signatures.profile_id(KEY, '0' * 16)}"
 RESOURCE = "/apis/paceline.dev/v1alpha1/namespaces/team/distributedtrainings/test"
 
 
@@ -40,7 +43,7 @@ class Worker:
         self.now = 0.0
         self.number = 0
         self.model = torch.nn.Linear(2, 2)
-        self.profiler = StepProfiler(self.monotonic)
+        self.profiler = StepProfiler(self.monotonic, KEY)
         self.work = self.step
 
     def monotonic(self):
@@ -77,7 +80,7 @@ def worker(web, tmp_path, monkeypatch):
         (tmp_path / "run").mkdir()
         (tmp_path / "run/manifest.yaml").write_text(yaml.safe_dump(manifest(["python"], workers=1)))
         endpoints = {"status": f"{server}/status", "metrics": {"worker-0": f"{worker.url}/metrics"}}
-        (tmp_path / "run/endpoints.json").write_text(json.dumps(endpoints))
+        (tmp_path / "run/endpoints.json").write_text(json.dumps(endpoints | {"profile_key": KEY}))
         yield worker
     worker.profiler.close()
     assert not is_recording()
@@ -312,6 +315,8 @@ def test_worker_in_a_cluster_is_profiled_with_get_requests(worker, tmp_path, mon
     def get(_, path, seconds=None):
         if path == RESOURCE:
             return cluster_training()
+        if path == "/api/v1/namespaces/team/secrets/test-tls-":
+            return {"data": {signatures.SECRET_ITEM: base64.b64encode(b"signing key")}}
         page, _, query = path.partition("?")
         assert page == "/api/v1/namespaces/team/pods/test-worker-1:9091/proxy/profile"
         if route != "proxy":
@@ -327,6 +332,19 @@ def test_worker_in_a_cluster_is_profiled_with_get_requests(worker, tmp_path, mon
     monkeypatch.setattr(kubectl.Kubectl, "forward", forwarding)
     assert cli.main(["profile", "test", "worker-3", "-n", "team"]) == 0
     assert names_in((tmp_path / "test-profile-worker-3.json").read_text()).count("aten::linear") == 5
+
+
+def test_user_who_may_not_read_the_secret_starts_no_profile(worker, monkeypatch, capsys):
+    def get(_, path, seconds=None):
+        if "/secrets/" in path:
+            raise kubectl.KubectlError("Forbidden", "cannot get secrets")
+        return cluster_training() if path == RESOURCE else worker.profiler.answer(path.partition("?")[2])
+
+    monkeypatch.setattr(kubectl.Kubectl, "get", get)
+    assert cli.main(["profile", "test", "-n", "team"]) == 2
+    assert "as a user who may get the training's Secret" in capsys.readouterr().err
+    worker.step()
+    assert not is_recording()
 
 
 def test_forked_process_records_nothing(worker):
@@ -387,7 +405,10 @@ def test_running_training_is_profiled_and_succeeds(tmp_path, kind):
         url = json.loads((tmp_path / "run/endpoints.json").read_text())["metrics"]["worker-1"].replace(
             "metrics", "profile"
         )
-        eventually(lambda: local_process.get(url, query=f"{OTHER}&steps=100")["state"] == "recording")
+        assert local_process.get(url, query=f"{OTHER}&steps=100")["error"] == step_profiler.UNSIGNED
+        key = json.loads((tmp_path / "run/endpoints.json").read_text())["profile_key"]
+        query = f"id={signatures.profile_id(key, '0' * 16)}&steps=100"
+        eventually(lambda: local_process.get(url, query=query)["state"] == "recording")
     finally:
         (tmp_path / "stop").touch()
         code = process.wait(LONGEST_SECONDS)

@@ -22,12 +22,14 @@ from paceline.launch.record import cache_pieces, stored_logs
 from paceline.launch.record.cache_pieces import CachePieces
 from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.record.stored_record import StoredRecord
+from paceline_core.lifecycle import signatures
 from tests.support.records import launch_of, run_pod, settings_of, start_pod
 from tests.support.runs import eventually
 
 VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TRITON_HOME")
 LIBRARY = compiler_caches.ELF_HEADER.pack(b"\x7fELF", 64, 64, 1).ljust(128, b"\0")
 PIECE = "0000000000001-00000000.zip"
+KEY = {signatures.KEY_VARIABLE: "the key of this training"}
 COMPILE = """
 import torch
 from torch._dynamo.utils import counters
@@ -84,13 +86,17 @@ def zipped(files):
     return buffer.getvalue()
 
 
+def signed(piece, key=KEY[signatures.KEY_VARIABLE]):
+    return signatures.sign(key, f"caches {compiler_caches.processor()}", piece).encode() + piece
+
+
 def stored_folder():
     return Path("record", cache_pieces.FOLDER, compiler_caches.processor())
 
 
 def carrier_of(pod, uploads=False, **variables):
     """Return a carrier of Triton's folder in a home of this name."""
-    environment = {"HOME": str(Path(pod).absolute()), "TORCHINDUCTOR_CACHE_DIR": "own", **variables}
+    environment = {"HOME": str(Path(pod).absolute()), "TORCHINDUCTOR_CACHE_DIR": "own", **KEY, **variables}
     return CacheCarrier("record", environment, 0.01, uploads)
 
 
@@ -108,7 +114,7 @@ def disk_of(pod):
     Path(pod).mkdir()
     if mounts.volume_of(Path(pod).resolve()):
         pytest.skip("the temporary folder is on a volume, where caches are left alone")
-    return {"TMPDIR": str(Path(pod).absolute()), "HOME": str(Path(pod).absolute()), "LOGNAME": "ada"}
+    return {"TMPDIR": str(Path(pod).absolute()), "HOME": str(Path(pod).absolute()), "LOGNAME": "ada", **KEY}
 
 
 def log_of(to, pod):
@@ -184,12 +190,15 @@ def test_restoring_keeps_existing_files_and_stays_inside_the_folders(tmp_path):
 
 
 @pytest.mark.usefixtures("on_own_disk")
-@pytest.mark.parametrize("damage", ["truncated", "changed", "oversized"])
-def test_damaged_piece_gets_a_warning_and_the_others_are_restored(damage, monkeypatch, capsys):
+@pytest.mark.parametrize("damage", ["truncated", "changed", "oversized", "unsigned", "of another training"])
+def test_damaged_or_unsigned_piece_gets_a_warning_and_the_others_are_restored(damage, monkeypatch, capsys):
     monkeypatch.setattr(cache_pieces, "PIECE_BYTES", 1000)
-    data = zipped({"triton/bad": b"kernel"})
+    piece = zipped({"triton/bad": b"kernel"})
+    data = signed(piece)
     damaged = {"truncated": data[:-30], "changed": data.replace(b"kernel", b"kerneL"), "oversized": bytes(1000) + data}
-    write(stored_folder(), {PIECE: damaged[damage], "0000000000002-00000000.zip": zipped({"triton/good": b"kernel"})})
+    damaged |= {"unsigned": piece, "of another training": signed(piece, "another key")}
+    good = signed(zipped({"triton/good": b"kernel"}))
+    write(stored_folder(), {PIECE: damaged[damage], "0000000000002-00000000.zip": good})
     carrier_of("new").run()
     assert files_in("new") == {".triton/cache/good": b"kernel"}
     assert f"{PIECE} is not usable" in capsys.readouterr().err
@@ -198,7 +207,7 @@ def test_damaged_piece_gets_a_warning_and_the_others_are_restored(damage, monkey
 @pytest.mark.usefixtures("on_own_disk")
 @pytest.mark.parametrize("reason", ["TRITON_CACHE_DIR", "TRITON_HOME", "volume", "processor"])
 def test_nothing_is_restored_to_a_folder_of_the_user_or_on_another_processor(reason, monkeypatch):
-    write(stored_folder(), {PIECE: zipped({"triton/kernel": b"kernel", "inductor/graph": b"graph"})})
+    write(stored_folder(), {PIECE: signed(zipped({"triton/kernel": b"kernel", "inductor/graph": b"graph"}))})
     if reason == "volume":
         monkeypatch.setattr(mounts, "volume_of", lambda path: path)
     if reason == "processor":
@@ -227,15 +236,15 @@ def test_upload_is_retried_after_an_outage(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("pod", "changes", "logs"), [("ps-0", {}, True), ("worker-0", {"uid": None}, True), ("worker-0", {}, False)]
+    ("pod", "key", "logs"), [("ps-0", KEY, True), ("worker-0", {}, True), ("worker-0", KEY, False)]
 )
-def test_only_workers_of_a_known_training_that_stores_logs_carry_caches(pod, changes, logs):
-    assert cache_carrier.of_pod(replace(launch_of(pod), **changes), settings_of("to", logs=logs), {}) is None
+def test_only_workers_of_a_training_that_has_a_key_and_stores_logs_carry_caches(pod, key, logs):
+    assert cache_carrier.of_pod(launch_of(pod), settings_of("to", logs=logs), key) is None
 
 
 def test_new_pod_gets_what_a_lost_pod_has_compiled(tmp_path):
     graph = "$TMPDIR/torchinductor_ada/graph"
-    pieces = "test/record/*/caches/v1/*/*.zip"
+    pieces = "test/record/*/caches/v2/*/*.zip"
     compiles = f"mkdir $TMPDIR/torchinductor_ada; echo compiled >{graph}; sleep 300"
     with start_pod(tmp_path, launch_of("worker-0"), compiles, variables=disk_of("old")):
         eventually(lambda: list(tmp_path.glob(pieces)))
@@ -279,3 +288,10 @@ def test_new_pod_hits_the_cache_of_a_real_compilation(tmp_path):
             assert run_pod(tmp_path, launch, command, variables=disk_of(pod))[0] == 0
     assert "hits 0" in log_of(tmp_path, "worker-0")
     assert "hits 1" in log_of(tmp_path, "worker-1")
+
+
+def test_script_does_not_get_the_key_that_signs_caches(tmp_path):
+    assert run_pod(tmp_path, launch_of("worker-0"), "env", variables=KEY)[0] == 0
+    log = log_of(tmp_path, "worker-0")
+    assert KEY[signatures.KEY_VARIABLE] not in log
+    assert f"{signatures.PROFILE_KEY_VARIABLE}={signatures.profile_key(KEY[signatures.KEY_VARIABLE])}" in log

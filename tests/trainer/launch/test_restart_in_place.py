@@ -14,8 +14,9 @@ from typing import Any, BinaryIO
 
 import pytest
 
+from paceline.launch.local.ports import unused_port
 from paceline.launch.pod import operator_link, pod_processes
-from paceline_core.lifecycle import in_place
+from paceline_core.lifecycle import in_place, signatures
 from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, Report
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -23,6 +24,7 @@ from paceline_core.spec import TrainingSpec
 from paceline_credentials.orders import OrderSigner
 from tests.operator.builders import a_spec
 from tests.support.pod_results import contents
+from tests.support.records import launch_of, start_pod
 from tests.support.runs import eventually
 
 UID = "0b3e5c1e"
@@ -414,3 +416,23 @@ def test_standby_pod_starts_its_processes_only_for_the_next_attempt(start, when)
         pod.order(OrderAction.START, 1, variables=variables)
         pod.wait_for("ran1")
     assert [file.name for file in pod.folder.glob("ran*")] == ([] if when == "never" else ["ran1"])
+
+
+@pytest.mark.parametrize("takes_orders", [True, False])
+def test_link_needs_the_trainings_key_and_not_only_the_pods_id(tmp_path, takes_orders):
+    (tmp_path / in_place.ID_FILE).write_text(UID)
+    (tmp_path / in_place.ORDER_FILE).write_text(FIRST.to_text())
+    port = unused_port()
+    variables = {in_place.ADDRESS: f"127.0.0.1:{port}", signatures.KEY_VARIABLE: "key"}
+    variables |= {in_place.FOLDER: str(tmp_path)} if takes_orders else {in_place.POD_ID: UID}
+
+    def answer(password):
+        with socket.create_connection(("127.0.0.1", port), timeout=60) as connection, connection.makefile("rb") as link:
+            connection.sendall(f"{UID}\n".encode() + password + in_place.EVENTS + b"{}\n")
+            return link.readline()
+
+    with start_pod(tmp_path, launch_of("worker-0"), f"touch {tmp_path}/ready; exec sleep 3600", variables):
+        eventually((tmp_path / "ready").exists)
+        wrong = [signatures.link_password("other", UID.encode()), signatures.link_password("key", b"other")]
+        assert [answer(password) for password in (b"", *(each + b"\n" for each in wrong))] == [b""] * 3
+        assert Report.parse(answer(signatures.link_password("key", UID.encode()) + b"\n")).takes_events

@@ -17,6 +17,7 @@ from paceline.cli import trace_command
 from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
 from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import signatures
 from paceline_core.reporting import profiling
 from paceline_core.reporting.profiling import ProfileState
 
@@ -90,7 +91,7 @@ class _ProfileRequest:
         self.process = process
         self._source = source
         self._timeout = timeout
-        self._id = secrets.token_hex(16)
+        self._id = signatures.profile_id(process.profile_key, secrets.token_hex(signatures.NONCE_LENGTH // 2))
         self._has_answered = False
 
     def record(self, steps: int, show: Callable[[str], object]) -> ProfileAnswer:

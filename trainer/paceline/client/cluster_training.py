@@ -1,5 +1,6 @@
 """Inspect a DistributedTraining through the Kubernetes API, without Prometheus."""
 
+import base64
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,8 +17,10 @@ from paceline.diagnosis.reports.sources.training_source import PageSource, Snaps
 from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.errors import SpecError
+from paceline_core.lifecycle import signatures
 from paceline_core.lifecycle.launch import Role, replicas
 from paceline_core.manifest import validation
+from paceline_core.reporting import profiling
 from paceline_core.spec import API_VERSION, METRICS_PORT, TrainingSpec, is_ring, topology_of
 from paceline_core.status import GoodputStatus
 from paceline_core.story import events, run_ids
@@ -122,9 +125,22 @@ class ClusterTraining:
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
         check_page(self.name, spec, page)
+        key = self._profile_key(body["metadata"].get("uid", "")) if page == profiling.PAGE else ""
         return [
-            PageSource(f"{role}-{ordinal}", self._page(spec, role, ordinal, page)) for role, ordinal in replicas(spec)
+            PageSource(f"{role}-{ordinal}", self._page(spec, role, ordinal, page), key)
+            for role, ordinal in replicas(spec)
         ]
+
+    def _profile_key(self, uid: str) -> str:
+        """Return the key for profiles, or "" if the Secret is missing or forbidden. A worker that needs it says so."""
+        name = signatures.secret_name(self.training, uid)
+        try:
+            data = self.kubectl.get(f"/api/v1/namespaces/{self.namespace}/secrets/{name}").get("data", {})
+        except KubectlError as error:
+            if error.reason in ("NotFound", "Forbidden"):
+                return ""
+            raise
+        return signatures.profile_key(base64.b64decode(data.get(signatures.SECRET_ITEM, "")).decode(errors="replace"))
 
     def _page(self, spec: TrainingSpec, role: Role, ordinal: int, page: str) -> Callable[..., Any]:
         # The processes of a worker pod listen on consecutive ports, starting at `page_port`.

@@ -1,8 +1,9 @@
 """The contract between the operator and a pod's entrypoint, by which a pod's processes restart while the pod stays.
 
 Orders arrive in a file, which only somebody who may edit the pod can change. Reports go the other way, as lines of
-JSON over a *link*: a TCP connection that the operator opens, and on which it first sends the pod's ID. Either side may
-be the newer one, so both ignore fields that they do not know.
+JSON over a *link*: a TCP connection that the operator opens, and on which it first sends the pod's ID, and then the
+password from `signatures.py`. A pod that has the training's key does nothing for a peer without that password. Either
+side may be the newer one, so both ignore fields and lines that they do not know.
 
 The kubelet takes up to a second to rewrite the file. So once the operator has stored an order, it also sends it over
 the link, as ORDER with a signature; see `paceline_credentials/orders.py`. The file's order names the key. After a

@@ -5,6 +5,7 @@ URL. A secret with neither sign is not found.
 """
 
 import re
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -39,6 +40,18 @@ _FORMS = tuple(
         r"\b(?:Bearer|Basic|login(?: --relogin)?) ([A-Za-z0-9][\w.~+/=-]{15,})",
         r"(?<!\S)(?:-u|--user)[ =]['\"]?[^\s:]{1,200}:([^\s'\"]+)",
         r"hooks\.slack\.com/services/([\w/]+)",
+    )
+)
+# Command lines in which only a word's position shows that it is a secret. The first group of each is that word.
+_WORD = r"""(?:"[^"]{0,500}"|'[^']{0,500}'|[^\s"';&|]{1,500}+)"""
+_GAP = r"(?:[^\S\n]|\\\n){1,100}+"
+_OPTIONS = rf"(?:{_GAP}{_WORD}){{0,20}}?"
+_COMMANDS = tuple(
+    re.compile(pattern.replace(" ", _GAP))
+    for pattern in (
+        rf"\baws{_OPTIONS} configure{_OPTIONS} (?:[\w.-]{{1,100}}\.)?aws_(?:secret_access_key|session_token) ({_WORD})",
+        rf"\b(?:az|docker|podman){_OPTIONS} login{_OPTIONS} -p(?: |=)({_WORD})",
+        rf"\bmc{_OPTIONS} (?:alias set|config host add){_OPTIONS} (?=[\"']?(?:http|\$)){_WORD} {_WORD} ({_WORD})",
     )
 )
 # A name that is followed by its value, as in `NAME=`, `name = `, `"name": `, `Name: ` or `--name `.
@@ -115,9 +128,13 @@ class _Redaction:
 
     def _words(self, words: Sequence[str]) -> list[str]:
         cleaned = []
+        line = " ".join(map(shlex.quote, words))
+        positional = {match[1].strip("'") for command in _COMMANDS for match in command.finditer(line)}
         for before, word in zip(("", *words), words, strict=False):
             option = _OPTION.fullmatch(word) or _ONE_ASSIGNMENT.fullmatch(word)
-            if before in ("-u", "--user") and ":" in word:
+            if word in positional:
+                cleaned.append(self._named("password", word))
+            elif before in ("-u", "--user") and ":" in word:
                 user, _, password = word.partition(":")
                 cleaned.append(f"{user}:{self._named('password', password)}")
             elif (
@@ -158,6 +175,12 @@ def _spans(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and the end of each likely secret in a text. They may overlap."""
     for form in _FORMS:
         yield from (match.span(1) for match in form.finditer(text) if not _REFERENCE.fullmatch(match[1]))
+    for command in _COMMANDS:
+        for match in command.finditer(text):
+            quotes = match[1][0] in "\"'"
+            start, end = match.start(1) + quotes, match.end(1) - quotes
+            if start < end and not (_REFERENCE.fullmatch(text, start, end) or text.startswith(HIDDEN, start)):
+                yield start, end
     for assigned in _ASSIGNED.finditer(text):
         name = assigned[1] or assigned[2]
         value = _VALUE.match(text, assigned.end()) if has_secret_name(name) else None

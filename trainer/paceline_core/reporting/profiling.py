@@ -1,6 +1,6 @@
 """The contract between `paceline profile` and a worker's /profile page.
 
-The client chooses a random ID, and sends these queries:
+The client chooses a random ID that it signs (`signatures.profile_id`), and sends these queries:
 
 * `id=ID&steps=N` requests a profile, and is repeated to poll it. The answer has its `state`, the steps `recorded` so
   far, the worker's last `step`, an `error` if it has failed, and the number of the trace's `parts` once it is done.

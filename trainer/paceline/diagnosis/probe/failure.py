@@ -17,6 +17,7 @@ from typing import Any
 
 from paceline.base import json_text
 from paceline.base._torch import exit_code
+from paceline.base.secret_masks import masked
 from paceline.diagnosis._torch import thread_stacks
 from paceline_core import versions
 from paceline_core.backports import bisect_right
@@ -46,8 +47,8 @@ def describe(error: BaseException) -> dict[str, str | bool]:
         **({"gpu": end.gpu} if end.gpu else {}),
         **({"settings": end.settings} if end.settings else {}),
         **({"symptom": end.symptom} if _is_missing_from_message(end, error) else {}),
-        "message": str(error)[:TEXT_LIMIT],
-        "traceback": text[-TEXT_LIMIT:],
+        "message": masked(str(error))[:TEXT_LIMIT],
+        "traceback": masked(text)[-TEXT_LIMIT:],
     }
 
 

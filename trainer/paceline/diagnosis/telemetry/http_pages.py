@@ -3,8 +3,8 @@
 `PATHS` lists all public paths. Anyone who can reach the port may request them, because they expose no secrets and
 change nothing. Any other request is rejected and its connection closed, and a server counts the rejection.
 
-A worker also has the *action* /profile, which starts work. It uses GET too, so that it needs the same rights in a
-cluster. It is never cached, and is refused to browsers, so that a web page cannot trigger it.
+A worker also has the *action* /profile, which starts work, and so checks a signature in its query. It is never cached,
+and is refused to browsers, so that a web page cannot trigger it.
 
 Logs may contain secrets, so they are served under a path that only the run folder's owner knows
 (`reports/watch_page.py`). To prevent DNS rebinding, HTML pages and logs are served only if the Host header

@@ -35,7 +35,7 @@ def own_nccl_host(worker: int) -> dict[str, str]:
     NCCL refuses two ranks on one GPU only if they are on the same host. So each worker is a host of its own, as a pod
     is in a cluster, and the workers connect through sockets on the loopback interface.
     """
-    return {NCCL_HOST: f"worker-{worker}", "NCCL_NET": "Socket", "NCCL_SOCKET_IFNAME": "lo"}
+    return {NCCL_HOST: f"worker-{worker}", "NCCL_NET": "Socket"}
 
 
 def _count_with_torch(environment: Mapping[str, str]) -> int:

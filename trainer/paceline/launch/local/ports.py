@@ -4,11 +4,16 @@ import errno
 import itertools
 import os
 import socket
+import sys
 from contextlib import suppress
 
 from paceline_core.errors import SpecError
 
 HOST = "127.0.0.1"
+# These keep the listeners of gloo, NCCL and torch's RPC on the loopback interface.
+INTERFACES = dict.fromkeys(
+    ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"), "lo0" if sys.platform == "darwin" else "lo"
+)
 # These are below the ephemeral ports, so the system gives none of them to a connection or to a bind to port 0.
 UNASSIGNED_PORTS = range(10000, 29000)
 PORTS_PER_PROCESS = 7

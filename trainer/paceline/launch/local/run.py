@@ -141,4 +141,5 @@ def _watch(processes: RunProcesses, own_path: str) -> str:
 def _write_endpoints(request: Request, processes: RunProcesses, own_path: str) -> None:
     """Write the processes' addresses to endpoints.json, for tools that inspect the running training."""
     endpoints = {"watch": _watch(processes, own_path), "status": processes.status_url, "metrics": processes.metrics()}
+    endpoints["profile_key"] = processes.profile_key
     (request.folder / ENDPOINTS).write_text(json_text.dumps(endpoints, indent=1) + "\n")

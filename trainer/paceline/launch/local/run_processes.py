@@ -33,6 +33,7 @@ from paceline_core.failures import launcher_hints, world_size
 from paceline_core.failures.ends import BATCH_NEEDED, End
 from paceline_core.lifecycle import command_variables, devices, limits, recovery
 from paceline_core.lifecycle.launch import SUPERVISOR, ProcessSettings, Role, replicas
+from paceline_core.lifecycle.signatures import PROFILE_KEY_VARIABLE
 from paceline_core.spec import Transport
 
 Ports = Mapping[tuple[str, str], int]  # (purpose, replica name) -> port
@@ -57,6 +58,7 @@ class RunProcesses:
         self.request = request
         self.spec = request.training.spec
         self.training_id = secrets.token_hex(16)
+        self.profile_key = secrets.token_hex(32)
         self._began = time.time()
         self.replicas: list[Replica] = []
         self._members = replicas(self.spec)
@@ -296,9 +298,11 @@ class RunProcesses:
         output = {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}  # Independent of the runner's encoding.
         own = {"PATH": self.request.search_path} | output
         own["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS") or str(self._threads)
+        own[startup.LOOPBACK] = "1"
         own[SUPERVISOR] = str(os.getpid())
+        own[PROFILE_KEY_VARIABLE] = self.profile_key
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("PACELINE_")}
-        return inherited | own
+        return ports.INTERFACES | inherited | own
 
     def _launch(self, role: Role, ordinal: int, failure: Path) -> ProcessSettings:
         name = f"{role}-{ordinal}"

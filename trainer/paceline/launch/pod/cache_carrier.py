@@ -7,8 +7,11 @@ usually compile the same code, and upload nothing.
 
 Paceline sets no variable for this, and only uses the compilers' default folders. So a command or a script that chooses
 another folder is left alone.
+
+The caches are code, so a pod unpacks only pieces that are signed with the training's key, which is not in the storage.
 """
 
+import hmac
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -26,6 +29,7 @@ from paceline.launch.record import cache_pieces
 from paceline.launch.record.cache_pieces import CacheFile, CachePieces
 from paceline.launch.results.unfinished_files import TICK_NANOSECONDS
 from paceline_core.errors import StoreRefused, StoreUnreachable
+from paceline_core.lifecycle import signatures
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.manifest.record_policy import RecordSettings
 
@@ -39,6 +43,7 @@ class CacheCarrier:
     def __init__(self, location: str, environment: Mapping[str, str], interval: float, uploads: bool) -> None:
         self._location = location
         self._environment = environment
+        self._key = environment[signatures.KEY_VARIABLE]
         self._interval = interval
         self._uploads = uploads
         self._began = time.time_ns() - TICK_NANOSECONDS
@@ -79,7 +84,7 @@ class CacheCarrier:
         for name in sorted(filter(cache_pieces.PIECE.fullmatch, sizes)):
             try:
                 data = self._retried(partial(store.read, name, cache_pieces.PIECE_BYTES))
-                count += pieces.unpack(data) if data is not None else 0
+                count += pieces.unpack(self._verified(data)) if data is not None else 0
             except _Closed:
                 raise
             except Exception as error:
@@ -92,7 +97,7 @@ class CacheCarrier:
         while not self._closed.wait(self._interval):
             files = pieces.new_files()
             for name, data in pieces.pack(files & before):  # A file that has just changed may be unfinished.
-                self._retried(partial(store.write, name, data))
+                self._retried(partial(store.write, name, self._signature(data) + data))
             before = files
             if pieces.has_left_out:
                 self._warn(
@@ -100,6 +105,16 @@ class CacheCarrier:
                     f"{cache_pieces.LIMIT_BYTES >> 20} MiB in all and {cache_pieces.FILE_BYTES >> 20} MiB for one "
                     "file; to keep more, set TORCHINDUCTOR_CACHE_DIR and TRITON_CACHE_DIR to folders on a volume"
                 )
+
+    def _signature(self, piece: bytes) -> bytes:
+        return signatures.sign(self._key, f"caches {compiler_caches.processor()}", piece).encode()
+
+    def _verified(self, stored: bytes) -> bytes:
+        """Return a stored piece without its signature. Raises ValueError unless this training has signed it."""
+        piece = stored[signatures.LENGTH :]
+        if not hmac.compare_digest(stored[: signatures.LENGTH], self._signature(piece)):
+            raise ValueError("it is damaged, or this training has not signed it")
+        return piece
 
     def _retried(self, request: Callable[[], T]) -> T:
         """Repeat a request until it succeeds. The recorder already reports that this storage fails."""
@@ -125,9 +140,9 @@ class _Closed(Exception):
 def of_pod(launch: ProcessSettings, settings: RecordSettings, environment: Mapping[str, str]) -> CacheCarrier | None:
     """Return the carrier of a pod that writes a record, or None if it needs none.
 
-    The caches quote the script's source, so they are stored only where logs are. Without a UID from the operator, the
-    record's folder may not be this training's alone.
+    The caches quote the script's source, so they are stored only where logs are. Without the training's key, they
+    cannot be trusted.
     """
-    if launch.role is not Role.WORKER or not settings.logs or not launch.uid:
+    if launch.role is not Role.WORKER or not settings.logs or not environment.get(signatures.KEY_VARIABLE):
         return None
     return CacheCarrier(settings.location, environment, launch.timeouts.record_interval, uploads=launch.ordinal == 0)

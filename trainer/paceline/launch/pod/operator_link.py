@@ -18,13 +18,13 @@ from pathlib import Path
 
 from paceline.base.transport import listening, silent_peers
 from paceline.launch.processes.signals import start_without_signals
-from paceline_core.lifecycle import in_place
+from paceline_core.lifecycle import in_place, signatures
 from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, ProbeResult, RecordState, Report
 from paceline_core.lifecycle.launch import PREFIX
 from paceline_core.lifecycle.timeouts import Timeouts
 
 POLL_SECONDS = 0.1
-MAX_STRANGERS = 32  # Connections that have not sent the pod's ID. A new one displaces the oldest.
+MAX_STRANGERS = 32  # Connections that have not sent the password. A new one displaces the oldest.
 MAX_LINKS = 4  # A lost operator leaves a connection behind, until the next report fails.
 MAX_PROBES = 32  # At once. Further requests get no answer.
 LONGEST_LINE = 256  # bytes
@@ -40,7 +40,8 @@ class OperatorLink:
     The entrypoint waits for a restart only if an operator has connected. If none can reach the pod, it therefore
     exits with its processes. So does a pod without the `folder` of the orders.
 
-    `on_events` gets the JSON of the events that the operator sends.
+    `on_events` gets the JSON of the events that the operator sends. Without the training's `key`, the pod's ID is the
+    password.
     """
 
     def __init__(
@@ -51,9 +52,11 @@ class OperatorLink:
         listener: socket.socket,
         timeouts: Timeouts,
         on_events: OnEvents | None = None,
+        key: str = "",
     ) -> None:
         self._folder = folder
         self._pod_id = pod_id.strip()
+        self._password = signatures.link_password(key, self._pod_id) if key else self._pod_id
         self._signed_order: Order | None = None  # The latest one that has arrived over a link.
         self._has_news = threading.Event()
         self._on_events = on_events
@@ -226,10 +229,10 @@ class OperatorLink:
                         self._on_events(line.removeprefix(in_place.EVENTS))
                 elif connection in self._links:
                     self._is_over = self._is_over or line + b"\n" == in_place.RELEASE
-                elif hmac.compare_digest(line, self._pod_id):
+                elif hmac.compare_digest(line, self._password):
                     self._links.append(connection)
                     self._send(connection)
-                else:
+                elif line != self._pod_id:
                     return False
         return is_open
 
@@ -271,7 +274,9 @@ def of_pod(environment: Mapping[str, str], on_events: OnEvents | None = None) ->
     try:
         pod_id = (folder / in_place.ID_FILE).read_bytes()
         listener = listening.listen(environment[in_place.ADDRESS])
-        return OperatorLink(folder, pod_id, order.attempt, listener, Timeouts.from_environment(environment), on_events)
+        timeouts = Timeouts.from_environment(environment)
+        key = environment.get(signatures.KEY_VARIABLE, "")
+        return OperatorLink(folder, pod_id, order.attempt, listener, timeouts, on_events, key)
     except OSError as error:
         _cannot_restart(error)
         return None
@@ -282,9 +287,9 @@ def _without_orders(environment: Mapping[str, str], on_events: OnEvents) -> Oper
     with suppress(KeyError, OSError):
         pod_id = environment[in_place.POD_ID].encode()
         attempt = int(environment[PREFIX + "ATTEMPT"])
-        return OperatorLink(
-            None, pod_id, attempt, listening.listen(environment[in_place.ADDRESS]), Timeouts(), on_events
-        )
+        listener = listening.listen(environment[in_place.ADDRESS])
+        key = environment.get(signatures.KEY_VARIABLE, "")
+        return OperatorLink(None, pod_id, attempt, listener, Timeouts(), on_events, key)
     return None
 
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from paceline.base import json_text
+from paceline.base import json_text, secret_masks
 from paceline.base.terminal import standard_streams
 from paceline.diagnosis.probe import failure
 from paceline.launch.processes import held_stop
@@ -245,7 +245,8 @@ class PodProcesses:
 
 
 def _write_lines(descriptor: int, name: str, on_lines: OnLines | None, lines: list[bytes]) -> None:
-    """Write complete lines to the pod's log, and pass them to `on_lines`."""
+    """Write complete lines to the pod's log, and pass them to `on_lines`. Neither gets a secret."""
+    lines = secret_masks.masked_bytes(b"\n".join(lines)).split(b"\n") if lines else []
     if on_lines is not None:
         on_lines(name, lines)
     with suppress(OSError):

@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from paceline.base import storage
+from paceline.base import secret_masks, storage
 from paceline.base.terminal.standard_streams import say
 from paceline.launch.pod import cache_carrier
 from paceline.launch.pod.attempt_record import AttemptRecord
@@ -189,4 +189,4 @@ def of_pod(environment: Mapping[str, str], on_state: Callable[[RecordState], Non
 
 def _described(error: Exception) -> str:
     text = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else str(error)
-    return (text.replace(" in spec.checkpoint.to", "") or repr(error))[:DETAILS_LENGTH]
+    return secret_masks.masked(text.replace(" in spec.checkpoint.to", "") or repr(error))[:DETAILS_LENGTH]

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline.base import cgroups
+from paceline.base import cgroups, secret_masks
 from paceline.base.terminal.standard_streams import say
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.failure import KEPT_BYTES
@@ -46,7 +46,7 @@ from paceline.launch.results.result_files import PodState
 from paceline.launch.results.unfinished_files import TICK_NANOSECONDS
 from paceline.launch.results.working_directory import WorkingDirectory
 from paceline_core.errors import LaunchError, PacelineError, ResultsNotSaved
-from paceline_core.lifecycle import default_variables, in_place, oldest_release
+from paceline_core.lifecycle import default_variables, in_place, oldest_release, secret_sources, signatures
 from paceline_core.lifecycle.in_place import Exit, RecordState
 from paceline_core.lifecycle.launch import PREFIX, ProcessSettings, Role, local_environments
 from paceline_core.manifest import record_policy
@@ -82,6 +82,7 @@ def main(arguments: Sequence[str]) -> int:
         say(f"paceline: {oldest_release.OLD_OPERATOR}")
         return 1
     default_variables.restore(os.environ)
+    secret_masks.adopt_copies(os.environ)
     pod_environment.complete()
     try:
         environments = local_environments(os.environ)
@@ -176,12 +177,14 @@ class Supervisor:
         processes = self._processes
         inherited = submitted_code.activated(self._environment)
         inherited = (inherited if self._is_wrapped else startup.environment(inherited)) | variables
+        if key := inherited.pop(signatures.KEY_VARIABLE, ""):  # A script may store its environment beside the caches.
+            inherited[signatures.PROFILE_KEY_VARIABLE] = signatures.profile_key(key)
         environments = [{**inherited, **own} for own in self._environments]
         try:
             processes.start(
                 self._command,
                 environments,
-                captures=bool(self._recorder or self._results or self._link),
+                captures=bool(self._recorder or self._results or self._link or secret_sources.VARIABLE in inherited),
                 on_lines=self._recorder.add_lines if self._recorder else None,
             )
         except OSError as error:
@@ -236,7 +239,7 @@ class Supervisor:
     def _record_error(self, code: int, message: str) -> None:
         """Record that the pod fails because of an error of its own."""
         if self._recorder:
-            self._recorder.fail(code, message)
+            self._recorder.fail(code, secret_masks.masked(message))
 
     def _add_events(self, text: bytes) -> None:
         if self._events:
@@ -331,7 +334,7 @@ class Supervisor:
     def _report_progress(self, outcome: str, details: str) -> None:
         with self._reporting:
             if self._link and (self._is_running or outcome == Outcome.RETRYING):
-                self._link.report(results=outcome, details=details)
+                self._link.report(results=outcome, details=secret_masks.masked(details))
 
     def _would_start_apart(self) -> bool:
         """Return True if the script may resume from a file of its own that the other pods lack."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import IO
 
+from paceline.base import secret_masks
 from paceline.base.files.bounded_reading import CHUNK
 from paceline.base.files.buffering_log import BufferingLog
 from paceline.base.terminal import standard_streams
@@ -60,9 +61,10 @@ class Output:
             reader.join(max(0.0, deadline - time.monotonic()))
 
     def tail(self, size: int = TAIL_BYTES) -> str:
-        """Return the last `size` bytes as text."""
+        """Return the last `size` bytes as text, without the pod's secrets."""
         with self._lock:
-            return self._tail[-size:].decode(errors="replace")
+            tail = bytes(self._tail)
+        return secret_masks.masked_bytes(tail)[-size:].decode(errors="replace")
 
     def _copy(self, pipe: IO[bytes], show: Show, log: BufferingLog | RawStream | None) -> None:
         lines = output_lines.OutputLines(time.monotonic())

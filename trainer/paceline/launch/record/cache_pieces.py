@@ -1,10 +1,11 @@
 """Pack the files of compiler caches into pieces for storage, and unpack them into a pod's folders.
 
-    NAME/record/UID/caches/v1/PROCESSOR/TIME-RANDOM.zip
+    NAME/record/UID/caches/v2/PROCESSOR/TIME-RANDOM.zip
 
-`v1` is the format's version, and a pod ignores other versions. A piece holds files that no earlier piece has, under
+`v2` is the format's version, and a pod ignores other versions. A piece holds files that no earlier piece has, under
 names such as `inductor/fxgraph/...` and `triton/...`. It never changes, so a pod that was replaced, but still reaches
-the storage, can only add valid entries. Zip has a checksum for each file, so no damaged file is ever put in place.
+the storage, can only add valid entries. Zip has a checksum for each file, so no damaged file is ever put in place. In
+storage, a piece is preceded by its signature, which `cache_carrier.py` adds and checks.
 """
 
 import io
@@ -24,7 +25,7 @@ from typing import NamedTuple
 from paceline.base.storage import folder_store
 from paceline.launch._torch import compiler_caches
 
-FOLDER = "caches/v1"
+FOLDER = "caches/v2"
 PIECE = re.compile(r"[0-9]{13}-[0-9a-f]{8}\.zip")
 LIMIT_BYTES = 512 << 20  # Of all files for one processor, before compression.
 FILE_BYTES = 64 << 20  # A larger file is left out.

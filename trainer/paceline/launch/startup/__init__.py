@@ -11,6 +11,7 @@ HASH_SEED = "0"
 HOOKS = PREFIX + "HOOKS"  # paceline_hooks.pth puts the folder in this variable first on Python's path.
 # A file that the hooks create when torch is imported, and to which they write why they cannot measure.
 PROBE_FILE = PREFIX + "PROBE_FILE"
+LOOPBACK = PREFIX + "LOOPBACK"  # Set in a local run; see paceline_loopback.py.
 USER_BASE = PREFIX + "USER_BASE"  # The user's own PYTHONUSERBASE, or "".
 
 

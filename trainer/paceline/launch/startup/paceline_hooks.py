@@ -13,6 +13,8 @@ In every topology, torchmetrics is watched where it combines the workers' states
 Under `paceline observe` and the launcher Command, none of that applies, and the hooks only start the measuring. Under
 the latter, they also let torchrun's ranks use the whole grace period.
 
+In a local run, they keep torch's stores on the loopback interface under either launcher.
+
 With `runPolicy.keepProgress`, they start `paceline.keep_progress` under either launcher.
 sitecustomize.py imports this module in CPython 3.9 and newer.
 """
@@ -590,6 +592,10 @@ IN_RING = "MASTER_ADDR" in os.environ
 COORDINATOR = f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
 if paceline_runtime.IS_COPY and getattr(sys, "orig_argv", [])[1:2] != [paceline_runtime.START]:
     paceline_runtime.prepare_script(is_worker=os.environ.get("PACELINE_ROLE") == "worker")
+if "PACELINE_LOOPBACK" in os.environ:
+    import paceline_loopback  # type: ignore[import-not-found]  # It is next to this file.
+
+    sys.meta_path.insert(0, _LibraryFinder({"torch.distributed": paceline_loopback.with_private_stores}))
 if os.environ.get("PACELINE_ROLE") == "worker" and sys.version_info >= (3, 10):  # An older one is only a helper.
     import paceline_deferred_compiler  # type: ignore[import-not-found]  # It is next to this file.
 

@@ -2,6 +2,7 @@
 
 import base64
 import gzip
+import hmac
 import logging
 import os
 import re
@@ -21,6 +22,7 @@ from paceline.base._torch.module_hooks import never_compiled
 from paceline.diagnosis.telemetry.http_pages import REST_FACTOR
 from paceline.training._torch import profiler as torch_profiler
 from paceline_core.errors import UsageError
+from paceline_core.lifecycle import signatures
 from paceline_core.reporting import profiling
 from paceline_core.reporting.profiling import ProfileState
 
@@ -28,6 +30,10 @@ QUERY = re.compile(r"id=(?P<id>[0-9a-f]{32})(&steps=(?P<steps>[0-9]{1,6})|&part=
 SCRIPT_PROFILES = (
     "the script uses torch.profiler itself, and a process can run only one profiler; use the script's trace, or try "
     "again after its `with profile(...)` block has ended"
+)
+UNSIGNED = (
+    "the request is not signed with the training's key; use the current `paceline profile`, as a user who may get the "
+    "training's Secret NAME-tls-ID, or read its run folder"
 )
 TOO_LARGE = "the trace has {size} MiB, and the limit is {limit} MiB; record fewer steps with --steps"
 log = logging.getLogger("paceline")
@@ -62,10 +68,12 @@ class StepProfiler:
     """The profiler of one worker, which serves one request at a time.
 
     HTTP threads call `answer`. The training thread calls `step_ended` and `close`, and does all the recording. A timer
-    thread calls `_mark_overdue`. No error of the profiler reaches the script.
+    thread calls `_mark_overdue`. No error of the profiler reaches the script. With a `key`, it serves only the
+    requests whose ID is signed with it.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic, key: str = "") -> None:
+        self._key = key
         self._clock = clock
         self._lock = threading.Lock()
         self._request: _Request | None = None
@@ -78,6 +86,9 @@ class StepProfiler:
         asked = QUERY.fullmatch(query)
         if asked is None or not 1 <= int(asked["steps"] or 1) <= profiling.MAX_STEPS:
             raise ValueError("invalid query")
+        signed = signatures.profile_id(self._key, asked["id"][: signatures.NONCE_LENGTH])
+        if self._key and not hmac.compare_digest(asked["id"], signed):
+            return {"state": ProfileState.FAILED, "error": UNSIGNED}
         with self._lock:
             self._drop_if_abandoned()
             if self._request is None and asked["steps"]:

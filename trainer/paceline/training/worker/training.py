@@ -27,7 +27,7 @@ import logging
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -85,6 +85,7 @@ from paceline.training.worker.undistributed_optimizers import UndistributedOptim
 from paceline_core.diagnosis.script_progress import Keeping
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.lifecycle.launch import ProcessSettings
+from paceline_core.lifecycle.signatures import PROFILE_KEY_VARIABLE
 from paceline_core.lifecycle.slowdown import Slowed
 from paceline_core.manifest import results_policy
 from paceline_core.modes import WITHOUT_SERVERS
@@ -129,7 +130,7 @@ class WorkerTraining:
 
     def __init__(self, launch: ProcessSettings) -> None:
         self.launch = launch
-        self._profiler = StepProfiler()
+        self._profiler = StepProfiler(key=os.environ.get(PROFILE_KEY_VARIABLE, ""))
         after_step = [self._profiler.step_ended]
         if every_steps := launch.spec.workers.collect_garbage_every_steps:
             collection = ScheduledCollection(every_steps)
@@ -309,10 +310,6 @@ class WorkerTraining:
         if self.trainer is None:
             raise UsageError("call paceline.distribute() before paceline.no_sync()")
         return self.trainer.no_sync()
-
-    def clip_on_servers(self, parameters: Collection[torch.Tensor], max_norm: float) -> bool:
-        """Return True if servers will clip the next mean gradient of these parameters, so that the script must not."""
-        return self.trainer is not None and self.trainer.clip_on_servers(parameters, max_norm)
 
     def stop_recomputing(self) -> None:
         """Drop a rejected gradient from now on, instead of yielding its batch again."""

@@ -11,4 +11,5 @@ class Endpoints(Answer):
 
     watch: str | None = None
     status: str | None = None
+    profile_key: Clean = ""
     metrics: dict[Clean, str] = Field(default_factory=dict, max_length=MAX_WORKERS)

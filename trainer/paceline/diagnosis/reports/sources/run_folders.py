@@ -149,8 +149,11 @@ class Run:
         if spec is not None:
             check_page(self.name, spec, page)
         if self.is_active():
-            urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in self._endpoints().metrics.items()}
-            return [PageSource(name, partial(local_process.get, url)) for name, url in urls.items()]
+            endpoints = self._endpoints()
+            urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in endpoints.metrics.items()}
+            return [
+                PageSource(name, partial(local_process.get, url), endpoints.profile_key) for name, url in urls.items()
+            ]
         if page != "trace":
             hint = "; its logs show those of any stall" if page == "stacks" else ""
             raise SpecError([f"{self.name}: is not running, so it has no {page}{hint}"])

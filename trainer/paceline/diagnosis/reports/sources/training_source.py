@@ -33,6 +33,7 @@ class PageSource:
 
     replica: str
     fetch: Callable[..., Any]
+    profile_key: str = ""
 
 
 def check_page(name: str, spec: TrainingSpec, page: str) -> None:
