@@ -76,7 +76,7 @@ for step in range({STEPS}):
     part = 1
     loss(model, rank, step, part).backward()
     if step >= 4 and rank == 1:  # Its buckets are already in the sums, and nobody else's have changed.
-        model[0].weight.grad.mul_(0.1)
+        torch._foreach_mul_([each.grad for each in model.parameters() if each.grad is not None], 0.1)
     optimizer.step()
 save_file(model.state_dict(), f"rank-{{rank}}.safetensors")
 """
@@ -94,7 +94,7 @@ def test_accumulating_loop_equals_one_process(run: Run, tmp_path: Path) -> None:
             for part in range(2):
                 module["loss"](model, rank, step, part).backward()
             if step >= 4 and rank == 1:
-                model[0].weight.grad.mul_(0.1)
+                torch._foreach_mul_([each.grad for each in model.parameters() if each.grad is not None], 0.1)
             means |= {p: means.get(p, 0) + p.grad / 4 for p in model.parameters() if p.grad is not None}
         for parameter in model.parameters():
             parameter.grad = means.get(parameter)
