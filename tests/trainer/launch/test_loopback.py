@@ -17,7 +17,7 @@ dist.all_reduce(torch.ones(1))
 own = dist.TCPStore(socket.gethostname(), 0, 1, True)
 dist.TCPStore(socket.gethostname(), own.port, is_master=False).set("key", "value")
 assert own.get("key") == b"value"
-assert os.environ["NCCL_SOCKET_IFNAME"].startswith("lo")
+open("nccl", "a").write(os.environ.get("NCCL_SOCKET_IFNAME", ""))
 open(f"ready-{dist.get_rank()}", "w").write(str(own.port))
 while not os.path.exists("continue"):
     time.sleep(0.05)
@@ -51,6 +51,7 @@ def test_every_listening_socket_of_a_local_run_is_on_loopback(tmp_path, launch):
     listening = {each.laddr for each in sockets if each.status in (psutil.CONN_LISTEN, psutil.CONN_NONE)}
     assert {address.port for address in listening} > ports_in(tmp_path)
     assert [address for address in listening if not ipaddress.ip_address(address.ip).is_loopback] == []
+    assert (tmp_path / "nccl").read_text().startswith("lo")
 
 
 def ports_in(folder):

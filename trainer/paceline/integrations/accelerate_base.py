@@ -1,7 +1,7 @@
 """The changes to Accelerate that the Accelerate and Trainer integrations share."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -96,6 +96,13 @@ class AcceleratorWithoutDDP(accelerate.Accelerator):  # type: ignore[misc]
         del model
         with environment.training().no_sync():
             yield
+
+    def clip_grad_norm_(self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2) -> Any:
+        """Clip in one call, which servers can apply to the mean gradient. Accelerate computes the norm separately."""
+        if self.is_fsdp2:
+            return super().clip_grad_norm_(parameters, max_norm, norm_type)
+        self.unscale_gradients()
+        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
 
 
 def _note_overflow(prepared: Any, optimizer: torch.optim.Optimizer, *_: Any) -> None:
