@@ -140,3 +140,17 @@ def test_pods_copy_measures_a_python_for_which_it_has_no_wheels(python, tmp_path
     measured = run(python, TRAINING + MEASURED, folder=tmp_path, PYTHONPATH=str(hooks), **variables)
     missed = MISSED[python.resolve().name.removeprefix("python")]
     assert measured == {"steps": 5, "collectives": 1, "timeout": 77, "has_traffic": True, "nvml": 42, "missed": missed}
+
+
+STORE = """
+import json, torch.distributed as dist
+store = dist.TCPStore("localhost", 0, 1, True)
+rows = [line.split() for name in ("tcp", "tcp6") for line in open(f"/proc/net/{name}")]
+print(json.dumps([row[1].split(":")[0] for row in rows if row[1].endswith(f":{store.port:04X}") and row[3] == "0A"]))
+"""
+
+
+def test_store_of_a_local_run_works_and_listens_on_loopback_if_torch_allows_it(python):
+    variables = {"PYTHONPATH": str(probe_modules.STARTUP), "PACELINE_LOOPBACK": "1"}
+    [address] = json.loads(subprocess.check_output([python, "-c", STORE], env=variables))
+    assert address == "0100007F" or python == old_environments.python_of(old_environments.OLDEST)

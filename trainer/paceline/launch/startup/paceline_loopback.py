@@ -39,7 +39,10 @@ def _on_loopback(original: Callable[..., None]) -> Callable[..., None]:
                     listener = socket.create_server((HOST, given["port"]), backlog=socket.SOMAXCONN)
                     given["port"] = listener.getsockname()[1]
                     given[LISTENER] = listener.detach()
-        original(self, **given)
+        try:
+            original(self, **given)
+        except NotImplementedError:  # In an older torch, such as 2.4, only the server without libuv takes a socket.
+            original(self, **{**given, "use_libuv": False})
 
     return init
 
