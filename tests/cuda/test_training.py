@@ -101,7 +101,7 @@ def test_unmodified_script_equals_its_control(tmp_path, control, script):
 
 
 @pytest.mark.sweep
-def test_clipping_after_unscaling_gets_a_warning_with_servers(tmp_path):
+def test_clipping_after_unscaling_is_done_by_the_servers(tmp_path):
     job = train(tmp_path, "loop fp16 clip", "Synchronous")
     assert job.code == 0, job.output
-    assert "clips its own" in job.output
+    assert "clips its own" not in job.output
