@@ -11,7 +11,6 @@ import yaml
 from paceline import cli
 from paceline.cli import follow
 from paceline.client import Client, Script, SpecError, trainings
-from paceline.client.creation import NOTHING_KEPT
 from tests.support.run_builders import serving
 from tests.support.trainer.fake_cluster import a_cluster
 
@@ -46,8 +45,8 @@ def test_unusable_cluster_gives_a_one_line_error(
     (tmp_path / "training.yaml").write_text(yaml.safe_dump(TRAINING))
     monkeypatch.setattr(trainings, "OPERATOR_SECONDS", 0)
     with a_cluster(pages, tmp_path, monkeypatch):
-        assert cli.main(["submit", "training.yaml"]) == 2
-    (line,) = (line for line in capsys.readouterr().err.splitlines() if line != NOTHING_KEPT)
+        assert cli.main(["submit", "training.yaml", "--discard-results"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
     assert cause in line
 
 

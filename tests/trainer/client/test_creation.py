@@ -95,7 +95,7 @@ class Cluster:
         return [output.getvalue().encode()]
 
     def submit(self, submission=None, code_store=None, fresh=False, **options):
-        submission = (submission or a_submission()).with_options(**options)
+        submission = (submission or a_submission()).with_options(**{"discard_results": True} | options)
         Creation(self, submission, self.said.append).run(code_store, True, fresh, lambda n: self.delete(TRAININGS, n))
         return self.get(TRAININGS, "train")
 
@@ -289,3 +289,21 @@ def test_temporary_pod_joins_the_pod_that_has_the_volume(cluster):
     cluster.set_modes("ReadWriteOncePod")
     with pytest.raises(SpecError, match="pod pod-2 uses it"), storage.opened(cluster, Location.of_url(URL)):
         pass
+
+
+@pytest.mark.parametrize("options", [{}, {"volumes": ["team:/data:ro"]}, {"code_store": URL}], ids=str)
+def test_training_that_would_keep_nothing_replaces_nothing(cluster, tmp_path_factory, options):
+    script = tmp_path_factory.mktemp("project") / "train.py"
+    script.touch()
+    earlier = cluster.submit(storage=URL)
+    with pytest.raises(SpecError, match="would be kept; add --storage .* --follow, or pass --discard-results"):
+        cluster.submit(Submission.of_script(Script(script)), discard_results=False, **options)
+    assert cluster.get(TRAININGS, "train") is earlier
+
+
+def test_results_are_kept_by_a_volume_or_by_a_client_that_may_fetch_them(cluster):
+    cluster.submit(volumes=["team:/data"], discard_results=False)
+    cluster.submit(a_submission().with_held_results(), discard_results=False)
+    cluster.may_exec = lambda: False
+    with pytest.raises(SpecError, match="mount a --volume, or pass --discard-results"):
+        cluster.submit(a_submission().with_held_results(), discard_results=False)

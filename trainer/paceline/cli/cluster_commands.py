@@ -130,6 +130,7 @@ def _submission(options: argparse.Namespace) -> Submission:
         keep_progress=options.keep_progress,
         store_logs=options.store_logs,
         keep_failed_pods=options.keep_failed_pods,
+        discard_results=bool(options.discard_results),
     )
 
 

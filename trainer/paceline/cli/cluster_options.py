@@ -100,6 +100,8 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--exclude", action="append", metavar="PATTERN", help="leave out files, as a line of .gitignore does")
     not_kept = "do not keep these files of the working directory, such as data/"
     option("--exclude-results", action="append", metavar="PATTERN", help=not_kept)
+    discard = "submit even without --storage, --volume or --follow, so that the results end with the pods"
+    switch("--discard-results", help=discard)
     option("--code-store", metavar="URL", help="location of the code alone, instead of --storage")
     option("--name", help="name of the training (default: the script's, or the manifest's)")
     option("--image", help=f"an image with a recent PyTorch (default for a script: ${IMAGE_VARIABLE}, or Paceline's)")

@@ -36,7 +36,8 @@ from paceline_core.story.description import SUBMISSION, SUBMITTER, Submitted
 
 CODE_FOLDER = "code"  # In the training's folder of its storage.
 NOTHING_KEPT = (
-    "warning: nothing that this training writes will be kept; add --storage pvc://CLAIM or s3://BUCKET, or --follow"
+    "nothing that this training writes would be kept; add --storage pvc://CLAIM or s3://BUCKET, or mount a --volume, "
+    "{}or pass --discard-results if you need no results"
 )
 RESULTS_OPEN = "despite --fresh, a training that resumes may get the files of an earlier one"
 NAMES = {"secrets": "Secret", CLAIMS: "volume claim", "serviceaccounts": "service account"}
@@ -68,6 +69,7 @@ class Creation:
             shared_dirs.mount(self._document)
             self._check_references(code_store)
             existing = self._check_manifest(replace, fresh)
+            self._check_results_are_kept()
             self._settle_checkpoints(existing, fresh)
             folder = self._open_results(fresh)
             earlier = folder and EarlierTraining(self._submission, folder, fresh)
@@ -75,8 +77,6 @@ class Creation:
                 self._warnings.append(notice)
             self._record_owner()
             upload()
-            if not self._keeps_anything():
-                self._warnings.append(NOTHING_KEPT)
             for warning in self._warnings:
                 self._say(warning)
             with ExitStack() as undo:
@@ -281,9 +281,13 @@ class Creation:
     def _warn(self, text: str) -> None:
         self._warnings.append(f"warning: {text}")
 
-    def _keeps_anything(self) -> bool:
+    def _check_results_are_kept(self) -> None:
+        """Raise SpecError if all files of the training would end with its pods, unless the user has said so."""
         spec = self._document["spec"]
-        return "results" in spec or bool((spec.get("checkpoint") or {}).get("to"))
+        has_storage = "results" in spec or (spec.get("checkpoint") or {}).get("to")
+        if not (has_storage or pod_settings.has_lasting_volume(self._document) or self._submission.discard_results):
+            follow = "or add --follow, " if self._api.may_exec() else ""
+            raise SpecError([NOTHING_KEPT.format(follow)])
 
     def _own_folder(self) -> str | None:
         """Return the URL of the training's folder in the storage of --storage."""

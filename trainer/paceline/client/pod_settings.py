@@ -17,6 +17,7 @@ BUCKET_SCHEMES = ("s3://", "gs://", "az://")
 FORMS = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or pvc://CLAIM/FOLDER"
 VOLUME_OPTION = re.compile(rf"{CLAIM}:(?P<path>/[^:]+)(?P<read_only>:ro)?")
 MAX_USER_ID = 2**31 - 1
+POD_VOLUMES = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}  # They end with it.
 STORAGE_FOLDER = "/var/run/paceline/storage"  # Where pods mount the claim of --storage.
 
 
@@ -137,6 +138,19 @@ def claim_of(volume: Object) -> str | None:
 def volume_of_claim(pod: Object, claim: str | None) -> str | None:
     """Return the name under which a pod has a claim, or None. A pod that has one claim in two volumes never starts."""
     return next((volume["name"] for volume in pod.get("volumes") or () if claim and claim_of(volume) == claim), None)
+
+
+def has_lasting_volume(document: Object) -> bool:
+    """Return True if a container of the workers can write to a volume that outlives its pod."""
+    pod = workers_of(document)
+    mounts = (each for container in pod["containers"] for each in container.get("volumeMounts") or ())
+    writable = {each["name"] for each in mounts if not each.get("readOnly")}
+    return any(
+        isinstance(source, dict) and kind not in POD_VOLUMES and not source.get("readOnly")
+        for volume in pod.get("volumes") or ()
+        if volume["name"] in writable
+        for kind, source in volume.items()
+    )
 
 
 def mount(pod: Object, container: Object, claim: str, path: str, settings: Object | None = None) -> None:

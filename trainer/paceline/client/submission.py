@@ -45,6 +45,7 @@ class Submission:
     command: str = "paceline submit ..."  # The command line that messages repeat.
     is_generated: bool = False  # Paceline has written the manifest, and not the user.
     repeated: Submitted | None = None  # The facts of a run that this repeats. Its code is used unless `code` is set.
+    discard_results: bool = False
 
     @classmethod
     def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -129,6 +130,7 @@ class Submission:
         store_logs: bool | None = None,
         keep_progress: bool | None = None,
         keep_failed_pods: int | None = None,
+        discard_results: bool = False,
     ) -> Self:
         """Return a copy with these settings.
 
@@ -157,6 +159,7 @@ class Submission:
             store_logs: False keeps the output out of the training's record.
             keep_progress: Have an unmodified script save before it is stopped, and resume from there.
             keep_failed_pods: The seconds for which the worker pods are kept if the training fails.
+            discard_results: Submit the training even if it has no storage or volume for its results.
         """
         document = deepcopy(self.manifest)
         if name is not None:
@@ -202,6 +205,7 @@ class Submission:
             set_volume_group=self.set_volume_group or set_volume_group,
             take_over=self.take_over or take_over,
             resume_from=resume_from or self.resume_from,
+            discard_results=self.discard_results or discard_results,
         )
 
     def with_held_results(self) -> Self:
