@@ -57,7 +57,8 @@ class Pod:
         return self.reports[-1]
 
     def begin(self, attempt):
-        self.run_id = self.results.begin(replace(self.launch, training_id=f"{attempt:032x}")).get(RUN_ID)
+        self.variables = self.results.begin(replace(self.launch, training_id=f"{attempt:032x}"))
+        self.run_id = self.variables.get(RUN_ID)
         return self
 
     def writes(self, files, weights=None):

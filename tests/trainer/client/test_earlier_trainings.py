@@ -1,8 +1,10 @@
 """`--shared-dir` and `--resume-from`, against an in-memory cluster. A link stands in for the pod's mount."""
 
+import errno
 import shutil
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -11,6 +13,7 @@ from paceline.client.results import Stored, Target
 from paceline.client.storage import Location
 from paceline.launch.results.result_files import PodState
 from paceline.training.checkpoint import manifest
+from paceline_core.diagnosis.script_progress import CONTINUES_RUN
 from tests.support.pod_results import Pod, Pods, contents
 from tests.trainer.client.test_creation import URL, a_submission, cluster  # noqa: F401
 from tests.trainer.client.test_submissions import pods_of
@@ -68,6 +71,35 @@ def test_earlier_training_stays_downloadable_after_a_submit_without_resume(user,
     assert user.trains("d4", {}, PodState.SUCCEEDED, resume=True, **options) == {"last.pt": "950"}
     assert user.trains("e5", {"last.pt": "2"}, fresh=True, **options) == {}
     assert (user.downloads("d4"), user.downloads("b2")) == ({"output/last.pt": "950"}, {"output/last.pt": "1"})
+
+
+@pytest.mark.parametrize("options", [{}, SHARED], ids=["copied", "shared"])
+def test_training_that_resumes_changes_no_file_of_an_earlier_one(user, options):
+    user.trains("a1", {"checkpoint-10": "first"}, PodState.SUCCEEDED, **options)
+    user.trains("b2", {"checkpoint-10": "second", "model": "second"}, resume=True, **options)
+    assert user.downloads("a1") == {"output/checkpoint-10": "first"}
+    user.api.submit(user.submission, storage=URL, resume=True, **options)  # No pod of this one starts.
+    assert user.trains("c3", {"checkpoint-10": "third"}, resume_from="a1", **options) == {"checkpoint-10": "first"}
+    weights = [user.downloads(uid)["output/checkpoint-10"] for uid in ("a1", "b2", "c3")]
+    assert weights == ["first", "second", "third"]
+
+
+def test_resume_is_refused_if_the_volume_has_no_room_for_the_copy(user):
+    user.trains("a1", {"last.pt": "900"}, **SHARED)
+    with (
+        mock.patch("shutil.copyfile", side_effect=OSError(errno.ENOSPC, "No space left on device")),
+        pytest.raises(SpecError, match=r"cannot be copied: .*No space left on device; make room on the volume"),
+    ):
+        user.trains("b2", {}, resume=True, **SHARED)
+    assert user.trains("b2", {}, resume=True, **SHARED) == {"last.pt": "900"}
+
+
+def test_only_a_training_that_continues_another_tells_its_script(user):
+    variables = []
+    for uid, resumes in (("a1", True), ("b2", True), ("c3", False)):
+        pod = user.pods.start(0, uid=uid, workers=1, resumes=resumes).writes({"last.pt": uid}).ends()
+        variables.append(CONTINUES_RUN in pod.variables)
+    assert variables == [False, True, False]
 
 
 def test_copied_folder_becomes_a_shared_one_but_not_the_reverse(user):

@@ -133,6 +133,19 @@ def warnings(
     return []
 
 
+def of_first_start(start: StartEvidence, resume: StartingPoint) -> list[HealthWarning]:
+    """Return a warning, in a list, if a training that should resume an earlier one has certainly not done so."""
+    is_new = resume.origin is StepOrigin.NEW and (start.framework_step == 0 or not start.may_have_loaded)
+    if not (start.continues_run and is_new):
+        return []
+    message = (
+        "the script started over at step 0, although this training should resume an earlier one, whose stored files "
+        "stay unchanged. runPolicy.keepProgress resumes only a training with the same weights, data and settings; to "
+        "continue with others, have the script load the earlier checkpoint"
+    )
+    return [HealthWarning(HealthReason.STARTED_OVER, message)]
+
+
 def _started_over(
     start: StartEvidence, resume: StartingPoint, earlier: Ledger, last_step: int, keeps_progress: bool
 ) -> str:

@@ -12,6 +12,7 @@ from typing import Annotated
 from paceline_core import lazy_bounds as bounds
 from paceline_core.backports import StrEnum
 
+CONTINUES_RUN = "PACELINE_CONTINUES_RUN"  # A variable; see `StartEvidence.continues_run`.
 MAX_SAVES = 5  # The latest ones are kept.
 WARNING_LENGTH = 400
 MAX_SLOW_LINES = 3
@@ -41,6 +42,7 @@ class StartEvidence:
     has_scaler: bool = False  # An optimizer does not count the steps that a GradScaler skips.
     may_have_loaded: bool = True  # False only if the probe has watched from the start, and has seen no weights loaded.
     previous_steps: bounds.Count | None = None  # Of the process that had this rank before its launcher restarted it.
+    continues_run: bool = False  # The training was asked to resume an earlier one, and has got its files.
 
 
 @dataclass(frozen=True)

@@ -56,3 +56,20 @@ def test_step_is_unknown_if_the_earlier_attempts_stay_unknown():
     assert tracker.add(report(0, evidence), now=100.0) == []
     assert len(tracker.add(report(1), now=101.0 + HOLD_SECONDS)) == 2
     assert (tracker.progress(120.0).origin, tracker.warnings()) == ("Unknown", [])
+
+
+@pytest.mark.parametrize(
+    ("start", "is_warned_of"),
+    [
+        ({"framework_step": 0}, True),
+        ({"may_have_loaded": False}, True),
+        ({"framework_step": 70}, False),
+        ({}, False),  # It may have loaded the weights, and has no counter.
+        ({"framework_step": 0, "continues_run": False}, False),
+    ],
+    ids=str,
+)
+def test_training_that_should_resume_another_and_starts_over_has_lost_its_work(start, is_warned_of):
+    tracker = ProgressTracker(IN_PODS, lambda: Ledger(0.0))
+    tracker.add(report(0, ScriptProgress(StartEvidence("first", **{"continues_run": True} | start))), now=100.0)
+    assert [each.reason for each in tracker.warnings()] == ["StartedOver"] * is_warned_of

@@ -182,6 +182,8 @@ class ProgressTracker:
                 self._previous_step = previous.first_step + start.previous_steps
             last_step = self._previous_step or previous.last_step
             self._lost_work = resume.warnings(start, self._resume, earlier, last_step, self._job.save_grace is not None)
+        elif self._evidence:
+            self._lost_work = resume.of_first_start(self._evidence.start, self._resume)
         held, self._held = self._held, []
         return list(map(self._renumbered, held))
 

@@ -16,7 +16,7 @@ from paceline.diagnosis.probe import step_counters
 from paceline.diagnosis.probe.script_saves import Checksum, ScriptSaves
 from paceline.diagnosis.probe.step_counters import FrameworkCounter, SchedulerCounter
 from paceline.diagnosis.probe.step_losses import StepLosses
-from paceline_core.diagnosis.script_progress import Keeping, ScriptProgress, StartEvidence
+from paceline_core.diagnosis.script_progress import CONTINUES_RUN, Keeping, ScriptProgress, StartEvidence
 
 
 class ProgressWatch:
@@ -152,6 +152,7 @@ class ProgressWatch:
             has_optimizer_state=step_counters.has_state(optimizer) or None,
             may_have_loaded=self._saves.may_have_loaded or not self._sees_all_loads,
             previous_steps=self.previous_steps,
+            continues_run=CONTINUES_RUN in os.environ,
         )
         self._saves.loads.remove()
 

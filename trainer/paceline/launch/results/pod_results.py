@@ -25,6 +25,7 @@ from paceline.launch.results.unfinished_files import OpenFiles
 from paceline.launch.results.upload_pass import UploadPass
 from paceline.launch.results.working_directory import WorkingDirectory, version
 from paceline.training.model import weight_files
+from paceline_core.diagnosis.script_progress import CONTINUES_RUN
 from paceline_core.errors import PacelineError, ResultsNotSaved, StoreRefused, Superseded
 from paceline_core.lifecycle.launch import RUN_ID, ProcessSettings, Role
 from paceline_core.manifest import results_policy
@@ -127,6 +128,7 @@ class StoredResults(PodResults):
     def begin(self, launch: ProcessSettings) -> dict[str, str]:
         """Test write access, restore the files, and start uploading changes. Raises OSError or a PacelineError."""
         super().begin(launch)
+        uid = str(launch.results).rpartition("/")[2]
         try:
             archive = self._archive = PodArchive(launch, str(launch.results))
             run, merged = archive.open(self._resumes)
@@ -140,7 +142,7 @@ class StoredResults(PodResults):
         else:
             if archive.index.has_gap:
                 warn(f"an earlier pod of {launch.name} ended before it had stored its last changes, if it had any")
-            self._shared = shared_folders.claim(self._results_folder, run, self._sync.root)
+            self._shared = shared_folders.claim(self._results_folder, uid, self._sync.root)
             prefixes = tuple(f"{folder}/" for folder in self._shared)
             for name in [name for name in merged if name.startswith(prefixes)]:  # The client has copied them there.
                 del merged[name]
@@ -155,7 +157,7 @@ class StoredResults(PodResults):
             self._backlog = Backlog(launch.timeouts.results_interval)
             self._reported = ""
             self._background = BackgroundSync(launch, self._open_files, self, self._is_terminating)
-        return {RUN_ID: run.replace("-", "")}
+        return {RUN_ID: run.replace("-", "")} | ({} if run == uid else {CONTINUES_RUN: "1"})
 
     @property
     def fence(self) -> Fence:

@@ -1,11 +1,12 @@
 """The folders of `--shared-dir`, which all workers mount from the storage's volume.
 
-The folders in use are in NAME/results/shared/files. They belong to one *run*: a training and those that resume it.
-Before another run starts, the client moves `shared` into the folder of that run's first training, and back to resume.
+The folders in use are in NAME/results/shared/files, and belong to one training. Before the next one starts, the client
+moves `shared` into the folder of its owner, where nothing changes it any more. A training that resumes gets a copy,
+because its script may overwrite any file, even by starting over.
 """
 
-import os
 import posixpath
+import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from paceline.launch.results.captured_files import Captured
 from paceline.launch.results.pod_messages import USE_SHARED_DIR, TransferLog
 from paceline.launch.results.result_files import SHARED, SHARED_FILES, Index, Listed, ResultFile, Uid
 from paceline.launch.results.working_directory import WorkingDirectory, may_leave_the_pod
+from paceline_core.errors import SpecError
 from paceline_core.manifest.checkpoint_policy import is_in_object_store
 
 RECORD = "record.json"
@@ -28,59 +30,59 @@ RESTORE_RATE = 350e6  # Bytes per second: four connections to S3.
 
 
 class SharedFoldersRecord(Struct, frozen=True):
-    """The contents of record.json: the shared folders, and the run that owns them.
-
-    `folders` are relative to the working directory. `run` is the UID of the run's first training, or None until it is
-    known.
-    """
+    """The contents of record.json: the shared folders, relative to the working directory, and their owner."""
 
     folders: tuple[str, ...] = ()
-    run: Uid | None = None
+    run: Uid | None = None  # The oldest training that the owner resumes, or the owner. None until a pod has started.
+    training: Uid | None = None  # The owner. In the records of 0.6.0, all trainings of a run own the folders together.
+    is_copy: bool = False  # It has only copies of stored files, because no pod has started with it.
 
 
-def find(results: str, run: str) -> tuple[str, SharedFoldersRecord]:
-    """Return the path of a run's `shared` folder, relative to `results`, and its record, which may be empty."""
-    in_use = _record(results, SHARED)
-    return (SHARED, in_use) if in_use.run == run else (f"{run}/{SHARED}", _record(results, f"{run}/{SHARED}"))
+def find(results: str, uid: str) -> tuple[str, SharedFoldersRecord]:
+    """Return the path of a training's `shared` folder, relative to `results`, and its record, which may be empty."""
+    run = result_files.first_of_run(storage.of(results), uid)
+    for path in (SHARED, f"{uid}/{SHARED}", f"{run}/{SHARED}"):
+        record = _record(results, path)
+        if record.training == uid or (record.training is None and record.run == run):
+            return path, record
+    return f"{uid}/{SHARED}", SharedFoldersRecord()
 
 
 def prepare(results: str, resumed: str, folders: Sequence[str]) -> None:
-    """Create the shared folders for the next training.
+    """Create the shared folders for the next training. Raises SpecError.
 
-    They are empty, or hold the files of the training with the UID `resumed`.
+    They are empty, or hold a copy of the files of the training with the UID `resumed`.
     """
     store = storage.of(results)
-    run = result_files.first_of_run(store, resumed) if resumed else None
     shared = Path(results, SHARED)
-    if (owner := _record(results, SHARED).run) and owner != run:
+    in_use = _record(results, SHARED)
+    if owner := in_use.training or in_use.run:
         Path(results, owner).mkdir(exist_ok=True)
         shared.rename(Path(results, owner, SHARED))
-    if run and Path(results, run, SHARED).exists():
-        store.remove([f"{SHARED}/{RECORD}"])
-        for empty, _, _ in os.walk(shared, topdown=False):  # A training that never started has left these.
-            os.rmdir(empty)
-        Path(results, run, SHARED).rename(shared)
+    elif in_use.is_copy:
+        shutil.rmtree(shared)
     if not folders:
         return
-    known = _record(results, SHARED)
-    known = known if known.run else SharedFoldersRecord()
-    store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(known.folders, run)))
+    store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(tuple(folders), is_copy=bool(resumed))))
     for folder in folders:
         Path(results, SHARED_FILES, folder).mkdir(parents=True, exist_ok=True)
-    if resumed and (new := tuple(f"{folder}/" for folder in folders if folder not in known.folders)):
-        _take_over_copies(store, resumed, new)
-    store.write(f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(tuple(folders), run)))
+    if resumed:
+        path, earlier = find(results, resumed)
+        if earlier.folders:
+            _copy(results, path)
+        if new := tuple(f"{folder}/" for folder in folders if folder not in earlier.folders):
+            _take_over_copies(store, resumed, new)
 
 
-def claim(results: str, run: str, directory: Path) -> tuple[str, ...]:
-    """Return the shared folders that a working directory mounts, and record that they belong to this run."""
+def claim(results: str, uid: str, directory: Path) -> tuple[str, ...]:
+    """Return the shared folders that a working directory mounts, and record that they belong to this training."""
     record = _record(results, SHARED)
     with suppress(FileNotFoundError):
         if any(Path(results, SHARED_FILES, folder).samefile(directory / folder) for folder in record.folders):
-            if record.run != run:
-                storage.of(results).write(
-                    f"{SHARED}/{RECORD}", result_files.encode(SharedFoldersRecord(record.folders, run))
-                )
+            if record.training != uid:
+                store = storage.of(results)
+                claimed = SharedFoldersRecord(record.folders, result_files.first_of_run(store, uid), uid)
+                store.write(f"{SHARED}/{RECORD}", result_files.encode(claimed))
             return record.folders
     return ()
 
@@ -93,9 +95,9 @@ def sizes(results: str, path: str = SHARED) -> Iterator[tuple[str, int]]:
                 yield name, status.st_size
 
 
-def listed(results: str, run: str, attempt: int) -> Iterator[ResultFile]:
-    """Yield an index entry for each of a run's shared files. This reads every file to compute its checksum."""
-    path, _ = find(results, run)
+def listed(results: str, uid: str, attempt: int) -> Iterator[ResultFile]:
+    """Yield an index entry for each of a training's shared files. This reads every file for its checksum."""
+    path, _ = find(results, uid)
     for name, _ in sizes(results, path):
         with suppress(FileNotFoundError):
             captured = Captured.of(Path(results, path, "files", name))
@@ -126,6 +128,18 @@ def advice(indexes: Mapping[str, Index], room: float, start_seconds: float) -> s
 def _restored(indexes: Mapping[str, Index], cuts: Mapping[str, int] | None = None) -> dict[str, Listed]:
     start = Index(workers=1, servers=0, files=(), training_id=restorable_files.NEXT, cuts=dict(cuts or {}))
     return restorable_files.restored(indexes, start, "")
+
+
+def _copy(results: str, path: str) -> None:
+    """Copy the files of an earlier `shared` folder into the one in use, with their times. Raises SpecError."""
+    try:
+        shutil.copytree(Path(results, path, "files"), Path(results, SHARED_FILES), symlinks=True, dirs_exist_ok=True)
+    except shutil.Error as error:
+        shutil.rmtree(Path(results, SHARED_FILES), ignore_errors=True)  # The volume may be full.
+        size = size_text(sum(size for _, size in sizes(results, path)))
+        problem = f"the shared files of the training to resume ({size}) cannot be copied: {error.args[0][0][2]}"
+        fix = f"make room on the volume, or delete old checkpoints in results/{path}/files, and submit again"
+        raise SpecError([f"{problem}; {fix}"]) from None
 
 
 def _take_over_copies(store: storage.Store, uid: str, folders: tuple[str, ...]) -> None:

@@ -49,7 +49,7 @@ def find(training: str, uid: str = "") -> PodIndexes:
     if not found:
         raise SpecError([f"{training}: has no results: no pod has stored any yet"])
     pod = max(found, key=lambda pod: found[pod].attempt)
-    shared = shared_folders.listed(store.url, result_files.first_of_run(store, uid), found[pod].attempt)
+    shared = shared_folders.listed(store.url, uid, found[pod].attempt)
     return PodIndexes(uid, found | {pod: replace(found[pod], files=(*found[pod].files, *shared))})
 
 
@@ -92,7 +92,7 @@ def _summary(store: storage.Store, uid: str) -> StoredTraining | None:
     if not indexes:
         return None
     last = max(index.attempt for index in indexes)
-    path, record = shared_folders.find(store.url, result_files.first_of_run(store, uid))
+    path, record = shared_folders.find(store.url, uid)
     sizes = {file.name: file.size for index in indexes for file in index.files}
     sizes |= shared_folders.sizes(store.url, path)
     state = PodState.worst(index.state for index in indexes if index.attempt == last)
