@@ -7,12 +7,14 @@ import os
 import resource
 import signal
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from paceline.diagnosis.probe import failure
+from paceline.training.checkpoint.storage import lease
 from paceline.training.control import status
 from paceline.training.model import heap
 from paceline_core.errors import LaunchError, PacelineError, WorkerHung
@@ -42,7 +44,9 @@ def main() -> int:
     service = None
     if launch.spec.runs_command:
         return _collect_measurements(launch)
+    resources = ExitStack()
     try:
+        resources.enter_context(lease.held(launch, on_lost=partial(_fail_at_once, launch)))
         service = _service(launch)
         signal.signal(signal.SIGTERM, service.termination.on_signal)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The runner handles Ctrl-C and shuts this process down cleanly.
@@ -60,7 +64,18 @@ def main() -> int:
             logging.getLogger("paceline").error("%s: %s", type(error).__name__, error)
             return 1
         raise
+    finally:
+        resources.close()
     return 0
+
+
+def _fail_at_once(launch: ProcessSettings, error: PacelineError) -> None:
+    """End this process from any thread, without the last checkpoint that an orderly end would save."""
+    try:
+        logging.getLogger("paceline").error("%s: %s", type(error).__name__, error)
+        failure.write(error, launch.termination_log)
+    finally:
+        os._exit(1)
 
 
 def _collect_measurements(launch: ProcessSettings) -> int:

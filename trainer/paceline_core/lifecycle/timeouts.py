@@ -28,7 +28,7 @@ class Timeouts:
     results_interval: float = 120.0  # With storage, a pod stores its changed files at least this often.
     results_retry: float = 900.0  # If its last upload fails, it holds its files and retries for this long.
     record_interval: float = 15.0  # A pod uploads its new output this often.
-    fence: float = 5.0  # A pod checks this often whether a newer one has taken over its storage.
+    fence: float = 5.0  # The period of the checks that no newer pod or other training has taken over the storage.
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable that passes these timeouts to another process, or nothing for the defaults."""

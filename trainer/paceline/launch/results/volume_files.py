@@ -21,8 +21,10 @@ from paceline.launch.record import report_files, stored_logs, stored_record, sto
 from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.results import result_files, stored_trainings
 from paceline.training.checkpoint.storage import lookup
+from paceline.training.checkpoint.storage.lease import Lease
 from paceline.training.checkpoint.storage.location import CheckpointLocation, step_of
 from paceline_core.errors import PacelineError, SpecError, UsageError
+from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.story.events import Events
 
 
@@ -135,6 +137,7 @@ def _packed(files: Mapping[str, bytes]) -> bytes:
 
 
 def _remove_checkpoints(training: CheckpointLocation) -> None:
+    Lease(training.url, "", Timeouts.from_environment(os.environ).fence).check_free()
     for checkpoint in reversed(training.complete()):  # Oldest first, so that an interruption leaves the newest.
         checkpoint.begin()
     lookup.discard_unfinished(training)
