@@ -122,6 +122,14 @@ def download_from_a_socket(seconds):
         connection.recv(CHUNK * 10 * seconds, socket.MSG_WAITALL)
 
 
+def short_answers(seconds):
+    with server() as port:
+        connection = http.client.HTTPConnection("127.0.0.1", port)
+        for _ in range(seconds // 2):
+            connection.request("GET", "/0/20")
+            connection.getresponse().read()
+
+
 def rollouts_of_a_local_server(seconds):
     with server() as port:
         urllib.request.urlopen(f"http://127.0.0.1:{port}/{seconds}", b"")

@@ -32,6 +32,7 @@ class Threads(NamedTuple):
     training: int | None = None  # Any I/O of this one counts.
     computing: Collection[int] = ()  # The CPU time of these counts.
     is_transferring: bool = False  # The training thread is in a network call.
+    awaits_pool: bool = False  # It waits for a call in a pool of threads.
 
 
 UNKNOWN = Threads()
@@ -41,7 +42,8 @@ class _Counters(NamedTuple):
     at: float
     of_thread: int  # Bytes.
     of_all: int  # The bytes of the process and its descendants.
-    of_network: Mapping[str, int]  # Bytes, by connection.
+    of_network: Mapping[str, connections.Connection]
+    wakeups: int  # Of the training thread.
     cpu_seconds: float  # Of the descendants.
     of_others: Mapping[Path, float]  # The CPU seconds of its threads, and of the local servers that it is connected to.
 
@@ -70,12 +72,15 @@ class WorkDetector:
         if before is None:
             return False
         seconds = now - before.at
-        network = sum(nbytes - before.of_network.get(name, 0) for name, nbytes in latest.of_network.items())
+        network = connections.moved_bytes(before.of_network, latest.of_network)
+        # The exchanges of another thread, such as a heartbeat, do not wake a training thread that hangs.
+        may_have_answer = (threads.is_transferring or threads.awaits_pool) and latest.wakeups != before.wakeups
         computed = sum(each - before.of_others.get(task, each) for task, each in latest.of_others.items())
         return (
             latest.of_thread != before.of_thread
             or max(0, latest.of_all - before.of_all) + network >= BYTES_PER_SECOND * seconds
             or (threads.is_transferring and network >= TRANSFER_BYTES_PER_SECOND * seconds)
+            or (may_have_answer and connections.has_exchange_ended(before.of_network, latest.of_network))
             or max(0.0, latest.cpu_seconds - before.cpu_seconds) + computed >= CPU_SHARE * seconds
         )
 
@@ -91,7 +96,8 @@ class WorkDetector:
             now,
             _bytes(own / f"task/{threads.training}"),
             sum(map(_bytes, [own, *helpers])),
-            {name: each.nbytes for name, each in connected.items()},
+            connected,
+            _total(own / f"task/{threads.training}/status", ("voluntary_ctxt_switches:",)),
             _cpu_seconds(own, WAITED_FOR) + sum(map(_cpu_seconds, helpers)),
             others | {task: _cpu_seconds(task, OWN) for task in tasks},
         )
@@ -119,10 +125,13 @@ def _local_rank(process: Path) -> str | None:
 
 
 def _bytes(task: Path) -> int:
+    return _total(task / "io", IO_COUNTERS)
+
+
+def _total(file: Path, counters: tuple[str, ...]) -> int:
     with suppress(OSError):
-        return sum(
-            int(line.split()[1]) for line in (task / "io").read_text().splitlines() if line.startswith(IO_COUNTERS)
-        )
+        lines = file.read_text(errors="replace").splitlines()
+        return sum(int(line.split()[1]) for line in lines if line.startswith(counters))
     return 0
 
 

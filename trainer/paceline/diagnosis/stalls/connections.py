@@ -11,7 +11,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -25,11 +25,12 @@ FIRST_EPHEMERAL_PORT = 32768
 
 
 class Connection(NamedTuple):
-    """One TCP socket, with the bytes that it has moved in both directions."""
+    """One TCP socket, with the bytes that it has moved."""
 
     port: int
     peer_port: int
-    nbytes: int
+    sent: int
+    received: int
     is_listening: bool
     is_inheritable: bool
 
@@ -51,6 +52,25 @@ def of_own_work() -> dict[str, Connection]:
         and str(each.peer_port) not in of_job
         and not (each.is_inheritable and each.peer_port >= FIRST_EPHEMERAL_PORT)
     }
+
+
+def moved_bytes(before: Mapping[str, Connection], after: Mapping[str, Connection]) -> int:
+    """Return the bytes that the open connections have moved between two results of `of_own_work`."""
+    earlier = sum(each.sent + each.received for name, each in before.items() if name in after)
+    return sum(each.sent + each.received for each in after.values()) - earlier
+
+
+def has_exchange_ended(before: Mapping[str, Connection], after: Mapping[str, Connection]) -> bool:
+    """Return True if a connection has got an answer and sent its next request, or was closed after a request.
+
+    A server that only sends signs of life is not answering.
+    """
+    return any(
+        old.sent > 1  # The handshake counts as one byte.
+        if (new := after.get(name)) is None
+        else new.received > old.received and new.sent > old.sent
+        for name, old in before.items()
+    )
 
 
 def local_servers(connections: Iterable[Connection]) -> set[int]:
@@ -89,6 +109,7 @@ def _connections() -> Iterator[tuple[str, Connection]]:
             address = ctypes.create_string_buffer(ADDRESS_BYTES)
             read_address(descriptor, address, ctypes.byref(ctypes.c_uint(ADDRESS_BYTES)))
             ports.append(int.from_bytes(address.raw[2:4], "big"))
-        nbytes = sum(struct.unpack_from("=QQ", info.raw, BYTES_OFFSET))
+        sent, received = struct.unpack_from("=QQ", info.raw, BYTES_OFFSET)
+        is_listening = info.raw[0] == LISTEN
         with suppress(OSError):  # It was closed in the meantime.
-            yield name, Connection(ports[0], ports[1], nbytes, info.raw[0] == LISTEN, os.get_inheritable(descriptor))
+            yield name, Connection(ports[0], ports[1], sent, received, is_listening, os.get_inheritable(descriptor))

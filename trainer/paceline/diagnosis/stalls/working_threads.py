@@ -13,6 +13,7 @@ from paceline.diagnosis.stalls.activity import Threads
 
 # The modules in which a thread blocks on a connection.
 NETWORK_CALLS = ("/socket.py", "/ssl.py", "/http/client.py", "/selectors.py", "/httpcore/_backends/sync.py")
+FUTURES = "/concurrent/futures/_base.py"
 
 
 def of_this_process(frames: Mapping[int, Sequence[Frame]], training: int, waits: bool, uses_device: bool) -> Threads:
@@ -24,13 +25,14 @@ def of_this_process(frames: Mapping[int, Sequence[Frame]], training: int, waits:
     ids = {each.ident: each.native_id for each in threading.enumerate() if each.ident and each.native_id}
     ids[threading.main_thread().ident or 0] = os.getpid()  # In a fork, Python may still have the parent's ID.
     is_transferring = any(file.endswith(NETWORK_CALLS) for file, _, _ in frames.get(training, ())[:1])
+    awaits_pool = any(file.endswith(FUTURES) for file, _, _ in frames.get(training, ())[:3])
     if waits:
         return Threads(ids.get(training), (), is_transferring)
     computing = set(ids.values())
     with suppress(OSError):
         computing |= set() if uses_device else set(map(int, os.listdir("/proc/self/task")))
     own = (thread for thread, stack in frames.items() if thread != training and own_stacks.is_paceline(stack))
-    return Threads(ids.get(training), computing - {ids.get(thread) for thread in own}, is_transferring)
+    return Threads(ids.get(training), computing - {ids.get(thread) for thread in own}, is_transferring, awaits_pool)
 
 
 def of_frozen_process(pid: int, frames: Sequence[Frame]) -> Threads:
