@@ -296,7 +296,7 @@ def test_training_that_would_keep_nothing_replaces_nothing(cluster, tmp_path_fac
     script = tmp_path_factory.mktemp("project") / "train.py"
     script.touch()
     earlier = cluster.submit(storage=URL)
-    with pytest.raises(SpecError, match="would be kept; add --storage .* --follow, or pass --discard-results"):
+    with pytest.raises(SpecError, match=r"would be kept; add --storage .* --follow, or pass --discard-results"):
         cluster.submit(Submission.of_script(Script(script)), discard_results=False, **options)
     assert cluster.get(TRAININGS, "train") is earlier
 
