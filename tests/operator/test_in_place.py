@@ -6,12 +6,13 @@ from typing import Any
 import pytest
 
 from paceline_core.lifecycle import in_place as contract
-from paceline_core.lifecycle.in_place import Order, OrderAction
+from paceline_core.lifecycle import injection
+from paceline_core.lifecycle.in_place import Order, OrderAction, Report
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_operator.decisions.completion import RELEASE_SECONDS
 from paceline_operator.decisions.decide import decide
 from paceline_operator.decisions.decision import Decision
-from paceline_operator.decisions.in_place import ORDER_SECONDS
+from paceline_operator.decisions.in_place import ORDER_SECONDS, Received
 from paceline_operator.inputs.node_records import NodeRecord
 from paceline_operator.inputs.pod_view import Trouble
 from paceline_operator.objects import labels, pods
@@ -163,6 +164,44 @@ def test_pod_that_does_not_stop_in_time_is_deleted() -> None:
     assert names(settle(scene)) == []
     scene.now += 1
     assert names(settle(scene)) == ["worker-2"]
+
+
+def test_pod_that_is_still_saving_is_kept_for_its_grace_period() -> None:
+    scene = linked(2, **NCCL, runPolicy={"keepProgress": True}).exits("worker-1", 137)
+    scene.give_orders(settle(scene))
+    scene.exits("coordinator-0", 143)
+    scene.reports[scene.pods["worker-0"].uid] = Received(Report(attempt=0, is_saving=True), scene.now)
+    scene.now += 600
+    assert "worker-0" not in names(settle(scene))
+    scene.now += ORDER_SECONDS + 1
+    assert "worker-0" in names(settle(scene))
+
+
+FETCHES = {"name": "fetch", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+
+
+@pytest.mark.parametrize(
+    ("init", "more", "is_recreated"),
+    [
+        (FETCHES, {}, True),
+        (FETCHES, {"checkpoint": SAVED | {"optional": True}}, True),
+        (FETCHES, {"checkpoint": SAVED}, False),
+        (FETCHES, {"runPolicy": {"restartStrategy": "InPlace"}}, False),
+        (FETCHES | {"restartPolicy": "Always"}, {}, False),
+        (FETCHES | {"name": injection.CODE_CONTAINER}, {}, False),
+        ({"name": "wait-for-network"}, {}, False),
+    ],
+)
+def test_workers_are_recreated_if_an_init_container_may_fetch_their_checkpoint(init, more, is_recreated):
+    spec = a_spec(2, **NCCL, **more)
+    pod = spec["workers"]["template"]["spec"]
+    pod["initContainers"] = [init]
+    pod["containers"][0]["volumeMounts"] = FETCHES["volumeMounts"]
+    scene = Scene(spec, joined=True).running().link()
+    scene.replaceable = frozenset()
+    decision = halt_all(scene.exits("worker-1", 1))
+    assert restarts(decision) == ["coordinator-0", *([] if is_recreated else ["worker-0", "worker-1"])]
+    assert len(decision.create) == 2 * is_recreated
 
 
 def test_pod_that_does_not_start_in_time_is_recreated_without_counting() -> None:

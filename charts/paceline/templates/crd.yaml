@@ -2806,7 +2806,7 @@ spec:
                     type: boolean
                   restartStrategy:
                     description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
-                      all pods. Default: InPlace.'
+                      all pods. Default: InPlace, but the workers are recreated if an init container may fetch their checkpoint.'
                     enum:
                     - InPlace
                     - Recreate

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from paceline_core.failures.ends import QUARANTINED, End
-from paceline_core.lifecycle import recovery
+from paceline_core.lifecycle import injection, recovery
 from paceline_core.lifecycle.in_place import OrderAction, Report
 from paceline_core.lifecycle.launch import Role
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -61,7 +61,7 @@ def _as_reported(pod: Pod, received: Received) -> Pod:
     if report.results:
         pod = replace(pod, results=report.results, results_details=report.results_details, results_since=received.at)
     if report.attempt > pod.attempt or report.exit is None:
-        return pod
+        return replace(pod, is_saving=report.is_saving)
     message = report.exit.message
     finished = received.at - report.exit.seconds_ago
     return replace(
@@ -103,6 +103,8 @@ def split(observed: Observed, pods: Sequence[Pod], attempt: int) -> tuple[list[P
 
 
 def _is_fit(observed: Observed, pod: Pod, avoided: Sequence[str]) -> bool:
+    if pod.is_worker and _may_fetch_checkpoint(observed.spec):
+        return False
     if not pod.is_standby:
         # A new pod would return to an avoided node if the cluster has no other, or had no room on one before.
         has_no_choice = observed.is_only_node or pod.is_on_avoided_node
@@ -110,6 +112,23 @@ def _is_fit(observed: Observed, pod: Pod, avoided: Sequence[str]) -> bool:
         return not would_move and _is_healthy(observed, pod)
     # One that has failed stays until the next attempt, or a node that refuses pods would get them without a pause.
     return pod.terminating is None and (pod.phase in ("Pending", "Running") or pod.attempt == observed.state.attempt)
+
+
+def _may_fetch_checkpoint(spec: TrainingSpec) -> bool:
+    """Return True if an init container may bring the script's newest checkpoint, which a kept pod would lack.
+
+    A manifest that asks for restarts in place says that it does not.
+    """
+    if "restart_strategy" in spec.run_policy.model_fields_set or (spec.checkpoint and not spec.checkpoint.optional):
+        return False
+    pod = spec.workers.template.spec.model_dump(by_alias=True)
+    mounted = {mount["name"] for each in pod["containers"] for mount in each.get("volumeMounts") or ()}
+    return any(
+        mount["name"] in mounted and not mount.get("readOnly")
+        for each in pod.get("initContainers") or ()
+        if each["name"] != injection.CODE_CONTAINER and each.get("restartPolicy") != "Always"
+        for mount in each.get("volumeMounts") or ()
+    )
 
 
 def only_measures(observed: Observed, pod: Pod) -> bool:
@@ -154,8 +173,9 @@ def _is_overdue(observed: Observed, pod: Pod, action: OrderAction) -> bool:
     order = pod.order
     if order is None or order.action is not action or order.time is None:
         return False
+    grace = max(order.grace, observed.spec.grace_seconds) if pod.is_saving else order.grace
     # An order from the future was given by an operator with another clock.
-    return abs(observed.now - order.time) > order.grace + ORDER_SECONDS
+    return abs(observed.now - order.time) > grace + ORDER_SECONDS
 
 
 def timed_out(observed: Observed, pod: Pod) -> End | None:
@@ -209,12 +229,15 @@ def hurried(observed: Observed, decision: Decision, pods: Sequence[Pod]) -> Deci
     if workers_may_save(observed) or grace == spec.grace_seconds or spec.stores_results:
         return decision
     slow = (p for p in pods if p.terminating is not None and p.terminating > observed.now + grace + 1)
-    again = tuple(p for p in slow if p not in decision.kill)
+    again = tuple(p for p in slow if p not in decision.kill and not p.is_saving)
     return replace(decision, delete=(*decision.delete, *again), delete_grace=int(grace))
 
 
 def workers_may_save(observed: Observed) -> bool:
-    """Return True if the workers may still save something. Otherwise they may be blocked on a peer that is dead."""
+    """Return True if the workers may still begin a save. Otherwise they may be blocked on a peer that is dead.
+
+    A save that has begun may not need that peer, which only its own pod can see; see `Report.is_saving`.
+    """
     spec = observed.spec
     failure = observed.state.broken
     if failure is None:

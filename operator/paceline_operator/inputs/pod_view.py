@@ -102,6 +102,7 @@ class Pod:
     halted: bool = False  # They ended because of an order to stop.
     is_restarting: bool = False  # It is pending because its entrypoint has yet to start this attempt.
     needs_new_pod: bool = False  # Its entrypoint reports that it is unfit for another attempt.
+    is_saving: bool = False  # Its entrypoint reports that a save delays the end of its processes.
     results: str = ""  # The state of its results, as its running entrypoint reports it.
     results_details: str = ""
     results_since: float = 0.0

@@ -20,7 +20,7 @@ print(shell.communicate()[0], end="")
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_signal_is_held_until_the_ranks_have_saved_or_one_has_failed(tmp_path, has_failed):
+def test_signal_is_held_until_the_ranks_have_saved_even_if_a_peer_fails_meanwhile(tmp_path, has_failed):
     held = HeldStop(StopSettings(str(tmp_path), "run", "attempt", agreement_seconds=600))
     rank = StopFolder(str(tmp_path))
     for stage in (StopStage.TRAINING, StopStage.SAVING):
@@ -28,8 +28,15 @@ def test_signal_is_held_until_the_ranks_have_saved_or_one_has_failed(tmp_path, h
         assert held.holds()
     if has_failed:
         held.cancel()
-    else:
-        rank.set_stage(StopStage.SAVED)
+    assert held.holds()
+    rank.set_stage(StopStage.SAVED)
+    assert not held.holds()
+
+
+def test_failure_before_the_save_releases_the_signal(tmp_path):
+    held = HeldStop(StopSettings(str(tmp_path), "run", "attempt", agreement_seconds=600))
+    StopFolder(str(tmp_path)).set_stage(StopStage.TRAINING)
+    held.cancel()
     assert not held.holds()
 
 

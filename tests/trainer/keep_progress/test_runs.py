@@ -34,6 +34,11 @@ def test_stop_of_one_pod_loses_no_step(tmp_path, name):
         assert (job.folder / "exported").read_text() == "0\n0\n"
 
 
+def test_save_ends_although_the_stopped_pod_is_killed_after_its_part(tmp_path):
+    job = Job(tmp_path, "with_trainer stop=3 outlives-peer").run()
+    assert job.steps() == list(range(1, 13))
+
+
 @pytest.mark.parametrize("script", ["with_trainer", "plain_loop"])
 def test_interrupted_run_under_the_default_launcher_resumes_without_a_lost_step(tmp_path, script):
     job = Job(tmp_path, f"{script} stop=3", launcher=None).run(code=INTERRUPTED)

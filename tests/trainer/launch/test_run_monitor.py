@@ -161,6 +161,7 @@ def test_stopping_a_run_gives_workers_time_to_save() -> None:
         is_left=lambda: time.monotonic() <= until,
         signal=signals.append,
         release_signal=lambda: None,
+        is_saving=lambda: False,
     )
     processes: Any = SimpleNamespace(replicas=[worker], _grace=30.0, request=request, spec=spec)
     RunProcesses.stop(processes, Interrupts(), is_unmodified=False)

@@ -119,6 +119,7 @@ class Report(LinkMessage):
     results_details: str = Field(default="", max_length=DETAILS_LENGTH)  # A phrase that follows the pod's name.
     record: RecordState | None = None  # None if the pod writes no record.
     takes_events: bool = False
+    is_saving: bool = False  # The processes are stopping, and a save advances, so they get the whole grace period.
     revision: int = 0  # The operator of 0.6.0 sends orders over the link only to a pod that reports 1.
 
 

@@ -77,7 +77,7 @@ class RunPolicy(Strict):
     restart_strategy: RestartStrategy = Field(
         default=RestartStrategy.IN_PLACE,
         description="Whether a full restart keeps the healthy pods and restarts their processes, or recreates all "
-        "pods. Default: InPlace.",
+        "pods. Default: InPlace, but the workers are recreated if an init container may fetch their checkpoint.",
     )
     clean_pod_policy: CleanPodPolicy = Field(
         default=CleanPodPolicy.RUNNING, description="Which pods to delete when the training finishes. Default: Running."

@@ -17,9 +17,24 @@ def step_ended(step, call=1):
     if Path("slow").exists():
         time.sleep(1.0)
     if (RANK, str(call), str(step)) == (1, WORDS.get("call", "1"), WORDS.get("stop")) and not Path("stopped").exists():
-        Path("stopped").touch()
+        Path("stopped").write_text(f"{signaled_process()} {os.getppid()} {os.getpid()}")
         os.kill(signaled_process(), signal.SIGTERM)
         time.sleep(float(WORDS.get("pause", "1.5")))  # The other steps are too short to be interrupted.
+
+
+def outliving_peer(save):
+    """Wrap rank 0's save, so that the stopped pod is killed once its rank has written its part."""
+
+    def slow_save(*arguments, **keywords):
+        while not list(Path("run").glob("progress/**/rank-1.pt")):
+            time.sleep(0.1)
+        time.sleep(2)
+        for pid in Path("stopped").read_text().split():
+            os.kill(int(pid), signal.SIGKILL)
+        time.sleep(8)  # Longer than a survivor's usual grace period.
+        return save(*arguments, **keywords)
+
+    return slow_save
 
 
 def signaled_process():

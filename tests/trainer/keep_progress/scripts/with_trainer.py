@@ -3,10 +3,11 @@
 from transformers import Trainer  # isort: skip - This import is what imports torch.
 
 import random
+from pathlib import Path
 
 import numpy
 import torch
-from events import RANK, WORDS, step_ended
+from events import RANK, WORDS, outliving_peer, step_ended
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
 
 
@@ -25,6 +26,8 @@ else:
     set_seed(0)
 if "forgets" in WORDS:  # As a framework would whose loader has a fault.
     torch.optim.AdamW.load_state_dict = lambda *_: None
+if "outlives-peer" in WORDS and RANK == 0 and not Path("stopped").exists():
+    Trainer._save = outliving_peer(Trainer._save)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(0, 50, (40, 8))]
 config = GPT2Config(vocab_size=50, n_positions=8, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
 model = GPT2LMHeadModel(config)

@@ -86,6 +86,42 @@ def test_ranks_of_two_pods_are_measured_although_the_command_replaces_pythonpath
     assert "worker-3" in (tmp_path / "run/report.html").read_text()
 
 
+# A plain import would have the ranks forked with the library, and so without the hook for its import.
+MODEL_OF_A_RANK = """
+import importlib, os, sys, torch
+from torch.nn.parallel import DistributedDataParallel
+library = importlib.import_module(sys.argv[1])
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {{"loss": super().forward(x).square().mean()}}
+
+torch.manual_seed(int(os.environ["RANK"]))
+model = Model(4, 1)
+{}
+torch.save(model.state_dict(), "weights-" + os.environ["RANK"])
+"""
+WITHOUT_USE_CPU = {
+    "transformers": """
+args = library.TrainingArguments("out", max_steps=2, save_strategy="no", report_to=[], disable_tqdm=True)
+library.Trainer(model, args, train_dataset=[{"x": row} for row in torch.randn(32, 4)]).train()
+""",
+    "accelerate": """
+wrapped, optimizer = library.Accelerator().prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+wrapped(torch.randn(4))["loss"].backward()
+optimizer.step()
+""",
+}
+
+
+@pytest.mark.parametrize("library", WITHOUT_USE_CPU)
+def test_ranks_without_use_cpu_train_one_model(tmp_path, monkeypatch, library):
+    (tmp_path / "train.py").write_text(MODEL_OF_A_RANK.format(WITHOUT_USE_CPU[library]))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    run(tmp_path, *TORCHRUN, "train.py", library)
+    torch.testing.assert_close(*(torch.load(tmp_path / f"weights-{rank}") for rank in range(2)), rtol=0, atol=0)
+
+
 DIES_ONCE = """
 def rank(number):
     restarts = int(os.environ["TORCHELASTIC_RESTART_COUNT"])

@@ -1,7 +1,8 @@
 """Notice when a script saves its weights, and whether it may have loaded any.
 
 A *save* is a call that writes a state with the model's weights or its optimizer's, and returns without an error. It
-gets a checksum of a few weights, by which a later attempt that has loaded them is recognized.
+gets a checksum of a few weights, by which a later attempt that has loaded them is recognized. Every such call
+that writes a file, in any rank and whatever it holds, is also guarded against a stop; see `base/running_saves.py`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
@@ -29,6 +31,7 @@ from paceline.base._torch.device import Readback
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.base.files import mounts
 from paceline.base.parameters import trained_parameters
+from paceline.base.running_saves import SaveGuard
 from paceline.base.terminal.text import printable
 from paceline.diagnosis._torch import checkpoint_calls
 from paceline.diagnosis._torch.checkpoint_calls import LibraryCalls
@@ -101,9 +104,9 @@ class ScriptSaves:
 
     def __init__(self, steps: Callable[[], int], on_save: Callable[[], None]) -> None:
         saving: dict[str, Begin] = {
-            checkpoint_calls.TORCH_SAVE: partial(self._saves_state, ("obj", "f")),
-            checkpoint_calls.SAFETENSORS_SAVE: partial(self._saves_state, ("tensor_dict", "filename")),
-            checkpoint_calls.DCP_SAVE: partial(self._saves_state, ("state_dict", "storage_writer")),
+            checkpoint_calls.TORCH_SAVE: partial(self._saves_state, ("obj", "f"), True),
+            checkpoint_calls.SAFETENSORS_SAVE: partial(self._saves_state, ("tensor_dict", "filename"), True),
+            checkpoint_calls.DCP_SAVE: partial(self._saves_state, ("state_dict", "storage_writer"), False),
         }
         # Lightning gives torch.save a buffer, and writes the file afterwards.
         saving |= {
@@ -113,6 +116,7 @@ class ScriptSaves:
         self.loads = LibraryCalls(
             dict.fromkeys((checkpoint_calls.TORCH_LOAD, checkpoint_calls.LOAD_STATE), self._loads)
         )
+        self._guard = SaveGuard(steps)
         self._steps = steps
         self._on_save = on_save
         self._has_loaded = False
@@ -152,9 +156,18 @@ class ScriptSaves:
         self._has_loaded = True
 
     @fail_safe("saves")
-    def _saves_state(self, names: tuple[str, str], arguments: tuple[Any, ...], keywords: Any) -> AfterCall | None:
+    def _saves_state(
+        self, names: tuple[str, str], is_alone: bool, arguments: tuple[Any, ...], keywords: Any
+    ) -> AfterCall | None:
         state, target, *_ = *arguments, *(keywords.get(name) for name in names[len(arguments) :])
-        return self._begin(target) if self._process == os.getpid() and self._holds_weights(state) else None
+        ended = self._begin(target) if self._process == os.getpid() and self._holds_weights(state) else None
+        if is_alone and not _path(target):  # Tensors are also pickled through a buffer.
+            return ended
+        after = ExitStack()
+        after.enter_context(self._guard.saving(is_alone))
+        if ended is not None:
+            after.callback(ended, None)
+        return lambda _: after.close()
 
     @fail_safe("saves")
     def _saves_trainer(self, arguments: tuple[Any, ...], keywords: Any) -> AfterCall | None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from paceline.base.running_saves import WRITING, SaveLocks
 from paceline.base.terminal import script_warnings, standard_streams
 from paceline.diagnosis.observe.settings import Settings
 from paceline.launch import startup
@@ -115,6 +116,7 @@ class RunningCommand:
         self.output = Output()  # Its errors, unless they go to a terminal. An aborted rank leaves no other record.
         self._has_lost_peer = False
         self._held = HeldStop.of(environment)
+        self._save_locks = SaveLocks(environment)
         self._process: subprocess.Popen[bytes] | None = None
         self._start_code = 0  # The exit code of a command that cannot be run.
         shutdown.adopt_orphans()
@@ -140,7 +142,8 @@ class RunningCommand:
         while (stopping and stopping.advance()) or process.returncode is None or self._is_saving(held):
             time.sleep(POLL_SECONDS)
             # Ranks that are blocked would not handle SIGTERM.
-            if (has_hung() and stopping is None) or (self._has_lost_peer and is_blocked()):
+            is_stuck = self._has_lost_peer and is_blocked() and not self._save_locks.is_held(WRITING)
+            if (has_hung() and stopping is None) or is_stuck:
                 process.returncode = -signal.SIGKILL
                 break
             if stopping is None and self._should_stop(held):

@@ -10,7 +10,6 @@ from pathlib import Path
 from paceline.base.files.buffering_log import BufferingLog
 from paceline.launch.local import shadowed_modules
 from paceline.launch.processes.child import Child
-from paceline.launch.processes.held_stop import HeldStop
 from paceline_core.errors import SpecError
 from paceline_core.failures.ends import End
 from paceline_core.failures.explanation import describe_exit
@@ -46,7 +45,7 @@ class Replica(Child):
 
     def __init__(self, start: Start, show: ShowLine) -> None:
         log = BufferingLog(start.log, start.is_replacement)
-        super().__init__(start.name, _process(start), start.failure, HeldStop.of(start.environment), start.is_wrapped)
+        super().__init__(start.name, _process(start), start.failure, start.environment, start.is_wrapped)
         self.start = start
         self.ended: float | None = None
         self.exit_is_harmless = False  # If set, the process needs no replacement, however it exits.

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from paceline.base import cgroups
+from paceline.base import cgroups, running_saves
 from paceline.base.files.buffering_log import retry_on_full_disk
 from paceline.diagnosis.probe.failure import read as read_failure
 from paceline.diagnosis.reports.story.run_story import EVENTS
@@ -146,7 +146,7 @@ class RunProcesses:
 
         A run that was interrupted or hit its deadline waits for its checkpoint. An unmodified script may save in its
         own handler, even after a peer has failed. Servers may need time to write large weights, or to save a lost
-        server's shard that they replicate.
+        server's shard that they replicate. A save that is being written always gets the grace period.
         """
         has_failed = any(r.code() and not (r.held and r.held.is_agreed()) for r in self.replicas)
         may_save = is_unmodified or interrupts.once() or not has_failed
@@ -160,8 +160,11 @@ class RunProcesses:
             group = [r for r in self.replicas if r.is_worker is is_worker and r.code() is None]
             for replica in group:
                 replica.signal(signal.SIGTERM)
-            deadline = time.monotonic() + limit
-            while time.monotonic() < deadline and not interrupts.twice() and any(r.is_left() for r in group):
+            began = time.monotonic()
+            while not interrupts.twice() and any(r.is_left() for r in group):
+                is_saving = sum(replica.is_saving() for replica in group)
+                if time.monotonic() >= began + (max(limit, self._grace) if is_saving else limit):
+                    break
                 time.sleep(0.05)
                 for replica in group:
                     replica.release_signal()
@@ -231,7 +234,7 @@ class RunProcesses:
         failure = self._private / f"{name}.json"
         worker = role is Role.WORKER
         settings = self._launch(role, ordinal, failure)
-        launch = settings.to_environment()
+        launch = settings.to_environment() | {running_saves.VARIABLE: str(self._private / f"{name}-")}
         if (
             worker
             and self.spec.run_policy.keep_progress

@@ -62,6 +62,7 @@ class OperatorLink:
         self._expected_by = time.monotonic() + CONNECT_SECONDS
         self._port = listener.getsockname()[1]  # All pods of a training have the same.
         self._probing = threading.Semaphore(MAX_PROBES)
+        self._is_saving = False
         self._lock = threading.Lock()  # Guards the rest.
         self._report = Report(attempt=attempt, takes_events=on_events is not None, revision=1)
         self._reported_at = time.monotonic()
@@ -104,6 +105,12 @@ class OperatorLink:
         """Report the end of the processes, which later reports repeat, or the state of their results."""
         ended = ended or self._report.exit
         self._publish(exit=ended, results=results, results_details=details[: in_place.DETAILS_LENGTH])
+
+    def report_saving(self, is_saving: bool) -> None:
+        """Report whether a save delays the processes' end. A signal handler may call this, so it takes no lock."""
+        if is_saving != self._is_saving:
+            self._is_saving = is_saving
+            start_without_signals(threading.Thread(target=self._publish, name="save-report", daemon=True))
 
     def report_record(self, state: RecordState) -> None:
         """Report the state of the pod's uploads to the record. Any thread may call this."""
@@ -158,7 +165,7 @@ class OperatorLink:
 
     def _publish(self, **changes: object) -> None:
         with self._lock:
-            report = self._report.model_copy(update=changes)
+            report = self._report.model_copy(update=changes | {"is_saving": self._is_saving})
             if report == self._report:
                 return
             if self._report.exit is None:

@@ -14,12 +14,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from paceline.base import json_text
+from paceline.base import json_text, running_saves
 from paceline.base.terminal import standard_streams
 from paceline.diagnosis.probe import failure
 from paceline.launch.processes import held_stop
 from paceline.launch.processes.child import Child
-from paceline.launch.processes.held_stop import HeldStop
 from paceline.launch.processes.output import RawStream
 from paceline.launch.processes.signals import PEER_LOST
 from paceline.launch.processes.stopped import StoppedProcesses
@@ -57,7 +56,8 @@ class PodProcesses:
         self._received: list[int] = []
         self._stopped = StoppedProcesses(self._timeouts.stopped)
         self._kill_at = math.inf
-        self._grace = 0.0  # The pod's grace period, if its workers keep their progress.
+        self._save_until = math.inf  # A save that advances delays the kill until then.
+        self._grace = 0.0  # The pod's grace period.
         self._failed: dict[Child, float] = {}  # With the Unix time of each one's exit.
         self.children: list[Child] = []
         self.was_ordered = False  # They were ordered to stop before any of them failed.
@@ -83,11 +83,11 @@ class PodProcesses:
                 variables[TERMINATION_LOG] = str(self._temporary_file() or variables[TERMINATION_LOG])
             name = f"{variables.get(PREFIX + 'ROLE')}-{variables.get(PREFIX + 'ORDINAL')}"
             words = command_variables.for_process(command, variables)
-            variables |= self._prepare_keeping(variables)
+            keeping = self._prepare_keeping(variables)
+            variables |= keeping | self._prepare_save_locks()
             process = subprocess.Popen(words, env=variables, stdout=pipe, stderr=pipe)
             failure_file = Path(variables[TERMINATION_LOG]) if TERMINATION_LOG in variables else None
-            held = HeldStop.of(variables)
-            child = Child(name, process, failure_file, held, holds_itself=held is not None and self._runs_command())
+            child = Child(name, process, failure_file, variables, holds_itself=bool(keeping) and self._runs_command())
             self.children.append(child)
             child.output.copy(process.stdout, partial(_write_lines, sys.stdout.fileno(), name, on_lines))
             child.output.copy(process.stderr, partial(_write_lines, sys.stderr.fileno(), name, on_lines))
@@ -101,19 +101,26 @@ class PodProcesses:
         self._received.append(number)
         self._signal(number)
 
-    def wait(self, order_to_stop: Callable[[], Order | None], is_superseded: Callable[[], bool]) -> End | None:
+    def wait(
+        self,
+        order_to_stop: Callable[[], Order | None],
+        is_superseded: Callable[[], bool],
+        on_saving: Callable[[bool], None],
+    ) -> End | None:
         """Wait for all processes and their output, and return the root cause if any has failed.
 
         Once `order_to_stop` returns an order, they get SIGTERM, and SIGKILL after its grace period. Once
-        `is_superseded` returns True, they get only SIGKILL, because SIGTERM would make them save.
+        `is_superseded` returns True, they get only SIGKILL, because SIGTERM would make them save. While they stop,
+        `on_saving` is told whether a save needs more time.
         """
-        signal.signal(signal.SIGALRM, lambda *_: self._tick(order_to_stop(), is_superseded()))
+        signal.signal(signal.SIGALRM, lambda *_: self._tick(order_to_stop(), is_superseded(), on_saving))
         signal.setitimer(signal.ITIMER_REAL, TICK_SECONDS, TICK_SECONDS)
         try:
             self._reap()
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, lambda *_: None)  # An order also raises this signal.
+            on_saving(False)
         self._follow_agreement()
         deadline = time.monotonic() + DRAIN_SECONDS
         for child in self.children:
@@ -169,10 +176,10 @@ class PodProcesses:
                 Path(of_pod).write_bytes(own.read_bytes())
         return cause
 
-    def _tick(self, order_to_stop: Order | None, is_superseded: bool) -> None:
+    def _tick(self, order_to_stop: Order | None, is_superseded: bool, on_saving: Callable[[bool], None]) -> None:
         self._follow_agreement()
         if is_superseded:
-            self._kill_within(0.0)
+            self._signal(signal.SIGKILL)
         elif order_to_stop is not None:
             if order_to_stop.grace < self._grace:  # The operator cuts the grace period short once a peer is gone.
                 self._cancel_saves()
@@ -182,7 +189,10 @@ class PodProcesses:
             self._kill_within(order_to_stop.grace)
             if order_to_stop.has_lost_peer and self._runs_command():
                 self._signal(PEER_LOST)
-        if time.monotonic() >= self._kill_at:
+        is_stopping = self._kill_at < math.inf or signal.SIGTERM in self._received
+        is_saving = is_stopping and sum(child.is_saving() for child in self.children) > 0
+        on_saving(is_saving)
+        if time.monotonic() >= (max(self._kill_at, self._save_until) if is_saving else self._kill_at):
             self._signal(signal.SIGKILL)
         for child in self.children:
             child.release_signal()
@@ -192,11 +202,20 @@ class PodProcesses:
         """Return the variable with which a worker keeps its progress, or {} if it does not."""
         with suppress(LaunchError):  # The process reports the same error.
             launch = ProcessSettings.from_environment(variables)
+            self._grace = launch.grace if launch else 0.0
             keeps = launch is not None and launch.role is Role.WORKER and launch.spec.run_policy.keep_progress
             if launch is not None and keeps and (settings := held_stop.prepare(launch, TEMPORARY_FOLDERS)):
                 self._files.callback(shutil.rmtree, settings.folder, ignore_errors=True)
-                self._grace = launch.grace
                 return settings.to_environment()
+        return {}
+
+    def _prepare_save_locks(self) -> dict[str, str]:
+        """Return the variable by which a process makes its saves known, or {} if no folder can be written."""
+        for parent in TEMPORARY_FOLDERS:
+            with suppress(OSError):
+                folder = tempfile.mkdtemp(prefix="paceline-saves-", dir=parent)
+                self._files.callback(shutil.rmtree, folder, ignore_errors=True)
+                return {running_saves.VARIABLE: f"{folder}/"}
         return {}
 
     def _is_agreed(self) -> bool:
@@ -222,6 +241,7 @@ class PodProcesses:
             child.signal(number)
 
     def _kill_within(self, seconds: float) -> None:
+        self._save_until = min(self._save_until, time.monotonic() + self._grace)
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
 
     def _kills_stopped(self, child: Child) -> bool:

@@ -190,7 +190,11 @@ class Supervisor:
             self._record_error(ended.code, f"{self._command[0]} cannot be run: {error.strerror}")
             return self._save(ended, "")
         self._is_running = True
-        cause = processes.wait(self._link.order_to_stop if self._link else lambda: None, lambda: bool(fences.error))
+        cause = processes.wait(
+            self._link.order_to_stop if self._link else lambda: None,
+            lambda: bool(fences.error),
+            self._link.report_saving if self._link else lambda _: None,
+        )
         code = cause.code if cause else 0
         with self._reporting:
             self._is_running = False

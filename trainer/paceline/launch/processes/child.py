@@ -1,11 +1,15 @@
 """One process that a local run or a pod has started: signal it, and say how it has ended."""
 
+import math
 import re
 import signal
 import subprocess
+import time
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from paceline.base.running_saves import UNGUARDED, WRITING, SaveLocks
 from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis.probe import failure
 from paceline.launch.processes import tree
@@ -16,6 +20,8 @@ from paceline_core.failures import ends, symptoms
 from paceline_core.failures.ends import End
 
 QUOTED_LINES = 15
+FRAMEWORK_PAUSE_SECONDS = 30.0  # A framework's save that has written nothing for this long waits for a dead rank.
+AFTER_SAVE_SECONDS = 5.0  # For a checkpoint's next file, or else for an orderly exit.
 # Python prints no traceback for a script that it cannot parse, only the location, line, caret and error.
 UNREADABLE = re.compile(r'  File "[^"\n]+", line \d+\n(?: .*\n){1,3}(?:Syntax|Indentation|Tab)Error: .*\Z')
 PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+)(?:, in (.*))?$', re.MULTILINE)
@@ -25,7 +31,8 @@ class Child:
     """A child process, which writes its failure record to `failure_file`. The code that started it must reap it.
 
     A worker that keeps its progress has `held`. Its stop signal then waits for its save, and its owner must poll
-    `release_signal`. A command's wrapper does that itself, which `holds_itself` says.
+    `release_signal`. A command's wrapper does that itself, which `holds_itself` says. Any worker's signal
+    also waits for a save in a background thread.
     """
 
     def __init__(
@@ -33,10 +40,13 @@ class Child:
         name: str,
         process: "subprocess.Popen[bytes]",
         failure_file: Path | None,
-        held: HeldStop | None = None,
+        environment: Mapping[str, str],
         holds_itself: bool = False,
     ) -> None:
-        self.held = held
+        self.held = HeldStop.of(environment)
+        self._save_locks = SaveLocks(environment)
+        self._wrote_at: float | None = None
+        self._saving_until = -math.inf
         self._holds_itself = holds_itself
         self._held_signal = 0
         self.name = name
@@ -61,7 +71,7 @@ class Child:
         own = [pid] if self.process.returncode is None else []
         self.was_signaled = self.was_signaled or bool(own)
         self._scripts.update(script for script in map(tree.command_pid, own) if script != pid)
-        if self.held is not None and not self._holds_itself and number in STOP_SIGNALS:
+        if number in STOP_SIGNALS:
             self._held_signal = number
             self.release_signal()
         else:
@@ -69,13 +79,24 @@ class Child:
 
     def release_signal(self) -> None:
         """Send the stop signal that was held back, once the worker has saved or cannot save."""
-        if self.held is None or not self._held_signal:
+        if not self._held_signal:
             return
-        if not self.held.holds():
-            self._send(self._held_signal)
-            self._held_signal = 0
-        elif self._scripts and self.process.returncode is None and self.held.is_signaled():
+        held = None if self._holds_itself else self.held
+        if not ((held is not None and held.holds()) or self._save_locks.is_held(UNGUARDED)):
+            number, self._held_signal = self._held_signal, 0
+            self._send(number)
+        elif self._scripts and self.process.returncode is None and held is not None and held.is_signaled():
             tree.send(self.process.pid, self._held_signal)  # The shell must start no further command.
+
+    def is_saving(self) -> bool:
+        """Return True while a save advances, so that SIGKILL should wait. Poll this once a stop has begun."""
+        now = time.monotonic()
+        is_agreed_save = self.held is not None and self.held.is_saving()
+        if self._save_locks.is_held(WRITING) or (is_agreed_save and self._wrote_at is None):
+            self._wrote_at = now
+        if self._wrote_at is not None and now <= self._wrote_at + (FRAMEWORK_PAUSE_SECONDS if is_agreed_save else 0):
+            self._saving_until = now + AFTER_SAVE_SECONDS
+        return now < self._saving_until
 
     def _send(self, number: int) -> None:
         own = [self.process.pid] if self.process.returncode is None else []

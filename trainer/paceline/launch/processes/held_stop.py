@@ -59,7 +59,7 @@ class HeldStop:
         return cls(StopSettings.from_environment(environment)) if VARIABLE in environment else None
 
     def cancel(self) -> None:
-        """Let the signal pass at once, and let no save begin, because a process has failed."""
+        """Let no save begin, because a process has failed. One that has begun may not need that process."""
         self._folder.cancel()
 
     def note_success(self, worker: int, workers: int) -> None:
@@ -70,6 +70,10 @@ class HeldStop:
     def is_agreed(self) -> bool:
         """Return True once the ranks stop at an agreed step, which another pod may have asked for."""
         return any(each.stage in (StopStage.SAVING, *DONE) for each in self._folder.ranks())
+
+    def is_saving(self) -> bool:
+        """Return True while a rank's framework saves at the agreed step."""
+        return any(each.stage is StopStage.SAVING and tree.is_running(each.pid) for each in self._folder.ranks())
 
     def is_signaled(self) -> bool:
         """Return True once the script's own handler has got the signal."""
@@ -106,7 +110,7 @@ class HeldStop:
             return reason
         if stages <= {StopStage.SAVED}:
             return "" if has_ended_well else NOT_TRAINING
-        if self._folder.is_canceled():
+        if self._folder.is_canceled() and StopStage.SAVING not in stages:
             return PEER_FAILED
         is_late = stages == {StopStage.TRAINING} and time.monotonic() > deadline + ANSWER_SECONDS
         return NO_ANSWER if is_late else None

@@ -62,6 +62,7 @@ class Shutdown:
         self._number = number
         self._command = command
         self._signaled = set[int]()
+        self._handlers = set[int]()  # One that guards a save has its handler only while it writes a file.
         self._has_begun = False
 
     def advance(self) -> bool:
@@ -72,9 +73,10 @@ class Shutdown:
         for process in processes:
             if process.parent in covered:
                 covered.add(process.pid)
-            elif process.handles(self._number):
+            elif process.handles(self._number) or process.pid in self._handlers:
                 covered.add(process.pid)
                 handlers.append(process.pid)
+        self._handlers.update(handlers)
         shells = [each.pid for each in processes if each.is_shell and each.pid not in covered]
         due = [*shells, *handlers] if handlers else [each.pid for each in processes]
         if not (processes or self._has_begun or os.path.isdir("/proc/self")):

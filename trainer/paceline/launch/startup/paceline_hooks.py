@@ -11,7 +11,8 @@ replaced with one that starts no further processes.
 In every topology, torchmetrics is watched where it combines the workers' states.
 
 Under `paceline observe` and the launcher Command, none of that applies, and the hooks only start the measuring. Under
-the latter, they also let torchrun's ranks use the whole grace period.
+the latter, they also let torchrun's ranks use the whole grace period, and have Trainer's ranks train together on
+CPUs.
 
 With `runPolicy.keepProgress`, they start `paceline.keep_progress` under either launcher.
 sitecustomize.py imports this module in CPython 3.9 and newer.
@@ -118,23 +119,29 @@ class _OwnNvml(MetaPathFinder):
 class _CpuDefault(MetaPathFinder):
     """A watcher of imports that sets ACCELERATE_USE_CPU on a machine without an accelerator.
 
-    Without it, Accelerate and Trainer ignore the other workers there. A script that imports Paceline is left alone,
-    because it may call paceline.distribute() and rely on that.
+    Without it, Accelerate and Trainer ignore the other workers there. If a script `may_distribute`, it is left alone
+    once it imports Paceline, because it may call paceline.distribute() and rely on that.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, may_distribute: bool) -> None:
+        self._may_distribute = may_distribute
         self._has_set = False
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         del path, target
-        if name == "accelerate.state" and "paceline" not in sys.modules and USE_CPU not in os.environ:
-            accelerator = importlib.import_module(TORCH).accelerator
-            if not accelerator.device_count() or accelerator.current_accelerator().type == "mps":
+        if name == "accelerate.state" and USE_CPU not in os.environ and self._applies():
+            accelerator = getattr(importlib.import_module(TORCH), "accelerator", None)  # It is new in torch 2.6.
+            if accelerator and (not accelerator.device_count() or accelerator.current_accelerator().type == "mps"):
                 os.environ[USE_CPU] = "true"
                 self._has_set = True
-        elif name == "paceline" and self._has_set and not _joining:
+        elif name == "paceline" and self._may_distribute and self._has_set and not _joining:
             self._has_set = False
             os.environ.pop(USE_CPU, None)
+
+    def _applies(self) -> bool:
+        if self._may_distribute:
+            return "paceline" not in sys.modules
+        return "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"  # A launcher has started it.
 
 
 def _without_collecting(run: Run) -> Run:
@@ -343,6 +350,8 @@ def _distributes() -> bool:
 def _with_whole_grace(run: Run) -> Run:
     """Make torchrun wait for its ranks for the grace period after a signal, instead of killing them after 30 s.
 
+    It does the same after a rank has failed, if another is writing a file.
+
     TORCH_ELASTIC_SHUTDOWN_TIMEOUT would also prolong its wait after a rank has crashed, and older releases lack it.
     """
 
@@ -356,7 +365,11 @@ def _with_whole_grace(run: Run) -> Run:
             is_set = any(
                 re.match(r"(--|PET_|TORCH_ELASTIC_)shutdown[-_]timeout", word, re.IGNORECASE) for word in words
             )
-            if isinstance(sys.exc_info()[1], module.SignalException) and timeout == 30 and not is_set:
+            with _own_packages():
+                from paceline.base.running_saves import WRITING, SaveLocks
+
+            may_save = isinstance(sys.exc_info()[1], module.SignalException) or SaveLocks(os.environ).is_held(WRITING)
+            if may_save and timeout == 30 and not is_set:
                 timeout = max(timeout, int(float(os.environ["PACELINE_GRACE"])))
             original(self, death_sig, timeout)
             if _is_torchrun():  # Its last garbage collection would delay a restart by 0.4 s, and finalize nothing.
@@ -605,7 +618,7 @@ if os.environ.get("PACELINE_ROLE") == "worker" and sys.version_info >= (3, 10): 
         _report_second_launcher()
     sys.meta_path.insert(0, _LibraryFinder({"torchmetrics.metric": _with_watched_sync, PIPELINE: _with_known_stage}))
     if IN_RING:
-        sys.meta_path.insert(0, _CpuDefault())
+        sys.meta_path.insert(0, _CpuDefault(may_distribute=True))
     elif "LOCAL_RANK" in os.environ:
         ways["accelerate.state"] = _alone_without_a_group
     sys.meta_path.insert(0, _Finder(ways))
@@ -617,5 +630,6 @@ elif "PACELINE_OBSERVE" in os.environ and "PACELINE_ROLE" not in os.environ:
     libraries: dict[str, Callable[[Run], Run]] = {PIPELINE: _with_known_stage}
     if "PACELINE_GRACE" in os.environ:
         libraries[ELASTIC] = _with_whole_grace
+        sys.meta_path.insert(0, _CpuDefault(may_distribute=False))
     atexit.register(_note_exception, dict(os.environ))
     sys.meta_path[:0] = _Finder(ways), _LibraryFinder(libraries)
