@@ -118,6 +118,8 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("base/transport/silent_peers.py", "_check_all"),  # in test_silent_peers.py
     ("launch/results/background_sync.py", "run"),  # in test_working_directory.py
     ("launch/pod/fence_watch.py", "self._poll"),  # in test_fences.py
+    ("training/checkpoint/storage/lease.py", "keep"),  # in test_lease.py
+    ("launch/pod/operator_link.py", "self._publish"),  # Every later report repeats what it sends.
     ("launch/pod/cache_carrier.py", "self.run"),  # in test_compiler_caches.py
     ("launch/startup/paceline_start_lines.py", "_sample"),  # When it ends, the lines sampled so far are reported.
     ("launch/pod/pod_recorder.py", "self._upload_until_closed"),

@@ -4,10 +4,12 @@ import io
 import json
 import sys
 import time
+from unittest import mock
 
 import pytest
 
 from paceline.base import storage
+from paceline.base.storage.folder_store import FolderStore
 from paceline.launch.results import volume_files
 from paceline.training.checkpoint.storage import lease
 from paceline.training.checkpoint.storage.lease import Lease
@@ -87,9 +89,12 @@ def test_control_server_ends_beside_a_live_training(tmp_path, start_pod, takes_o
     assert "is in use by the training with the UID 0a" in record["message"]
 
 
-def test_control_server_renews_its_lease_and_removes_it_at_its_end(tmp_path):
+def test_control_server_renews_its_lease_despite_errors_and_removes_it_at_its_end(tmp_path, monkeypatch):
     file = tmp_path / "test" / lease.FILE
     with lease.held(settings(tmp_path, 0), on_lost=pytest.fail):
-        first = file.read_text()
+        with monkeypatch.context() as patch:
+            patch.setattr(FolderStore, "write", broken := mock.Mock(side_effect=RuntimeError("broken on purpose")))
+            eventually(lambda: broken.called)
+            first = file.read_text()
         eventually(lambda: file.read_text() != first)
     eventually(lambda: not file.exists())

@@ -21,7 +21,7 @@ from paceline.base import storage
 from paceline.base.storage.folder_store import FolderStore
 from paceline.base.terminal.text import printable
 from paceline.training.checkpoint.storage import lookup
-from paceline_core.errors import PacelineError, UsageError
+from paceline_core.errors import UsageError
 from paceline_core.lifecycle.launch import ProcessSettings
 
 FILE = ".lease"  # A random token, a space and the holder.
@@ -61,18 +61,18 @@ class Lease:
     def renew(self) -> None:
         """Take or keep the lease. Raises UsageError."""
         self.check_free()
-        with suppress(PacelineError, OSError):  # Saves report a storage that fails.
+        with suppress(Exception):  # Saves report a storage that fails, and the next renewal tries again.
             self._store.write(FILE, f"{secrets.token_hex(8)} {self._holder}".encode())
 
     def release(self) -> None:
         """Remove the lease, unless another training has taken it."""
         if self._read().partition(" ")[2] == self._holder:
-            with suppress(PacelineError, OSError):
+            with suppress(Exception):
                 self._store.remove([FILE])
 
     def _read(self) -> str:
         """Return the lease, or "" if there is none or it cannot be read."""
-        with suppress(PacelineError, OSError):
+        with suppress(Exception):
             if isinstance(self._store, FolderStore):
                 self._store.names("")  # This refreshes an NFS client's cache.
             return (self._store.read(FILE, MAX_BYTES) or b"").decode(errors="replace")
