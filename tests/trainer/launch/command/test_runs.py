@@ -12,6 +12,7 @@ import psutil
 import pytest
 import torch
 
+from paceline_core.diagnosis.script_progress import CONTINUES_RUN
 from paceline_core.failures import launcher_hints
 from tests.support.observed_jobs import TRAINING, result
 from tests.support.runs import LONGEST_SECONDS, environment, eventually
@@ -263,3 +264,11 @@ def test_folder_on_path_that_cannot_be_searched_is_skipped(tmp_path, monkeypatch
     monkeypatch.setenv("PATH", "/" + "x" * 300, prepend=":")
     run(tmp_path, "true")
     assert "there is no program 'pyhton'" in run(tmp_path, "pyhton", code=2)
+
+
+def test_training_that_should_resume_another_warns_if_it_starts_over(tmp_path):
+    words = script(tmp_path, "train()", launcher="")
+    run(
+        tmp_path, "env", f"{CONTINUES_RUN}=1", *words
+    )  # A pod sets it once it has restored an earlier training's files.
+    assert "this training should resume an earlier one" in json.dumps(result(tmp_path)["health"])

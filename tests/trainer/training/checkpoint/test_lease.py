@@ -2,6 +2,7 @@
 
 import io
 import json
+import subprocess
 import sys
 import time
 from unittest import mock
@@ -16,8 +17,9 @@ from paceline.training.checkpoint.storage.lease import Lease
 from paceline_core.errors import UsageError
 from paceline_core.lifecycle.launch import NEWEST
 from paceline_core.lifecycle.timeouts import Timeouts
+from tests.support import runs
 from tests.support.runs import eventually
-from tests.trainer.launch.test_fences import save, saved_steps, settings, start_pod, to  # noqa: F401
+from tests.trainer.launch.test_fences import SCRIPT, save, saved_steps, settings, start_pod, to  # noqa: F401
 
 IN_USE = "test is in use by the training with the UID 0a, and two .* stop that training first"
 
@@ -98,3 +100,19 @@ def test_control_server_renews_its_lease_despite_errors_and_removes_it_at_its_en
             first = file.read_text()
         eventually(lambda: file.read_text() != first)
     eventually(lambda: not file.exists())
+
+
+@pytest.mark.slow
+def test_second_local_run_fails_and_leaves_the_first_alone(tmp_path):
+    checkpoint = {"everySteps": 50, "keep": 100, "to": str(tmp_path / "storage"), "resume": "Auto"}
+    file = runs.write(tmp_path, SCRIPT, runs.manifest([sys.executable, "train.py"], workers=1, checkpoint=checkpoint))
+    options = {"cwd": tmp_path, "env": runs.environment() | Timeouts(fence=1).to_environment(), "text": True}
+    with subprocess.Popen(runs.command(file, tmp_path / "first"), stdout=subprocess.DEVNULL, **options) as first:
+        try:
+            eventually(lambda: list(tmp_path.glob("storage/*/step-*/checkpoint.json")))
+            second = subprocess.run(runs.command(file, tmp_path / "second"), capture_output=True, timeout=60, **options)
+        finally:
+            (tmp_path / "finish").touch()
+    assert (first.returncode, second.returncode) == (0, 1)
+    assert "is in use by the run" in second.stdout + second.stderr
+    assert not list(tmp_path.glob("storage/*/.lease"))
