@@ -2813,7 +2813,7 @@ spec:
                       every 30 s.'
                   restartStrategy:
                     description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
-                      all pods. Default: InPlace.'
+                      all pods. Default: InPlace, but the workers are recreated if an init container may fetch their checkpoint.'
                     enum:
                     - InPlace
                     - Recreate
@@ -3338,6 +3338,9 @@ spec:
                         nextRate:
                           type: number
                           description: The learning rate of the next step.
+                        lossNoise:
+                          type: number
+                          description: The mean change of the loss from one of the last steps to the next.
                       required:
                       - step
                       - checksum
