@@ -94,6 +94,14 @@ def test_training_that_resumes_changes_no_file_of_an_earlier_one(user, options):
     assert weights == ["first", "second", "third"]
 
 
+def test_training_that_resumes_gets_the_saves_of_keep_progress(user):
+    user.trains("a1", {"last.pt": "900"}, **SHARED)
+    record = user.volume / "mine/train/results/shared/progress/record.json"
+    record.write_text("{}")
+    user.trains("b2", {}, resume=True, **SHARED)
+    assert record.read_text() == "{}"
+
+
 def test_resume_is_refused_if_the_volume_has_no_room_for_the_copy(user):
     user.trains("a1", {"last.pt": "900"}, **SHARED)
     with (

@@ -135,8 +135,11 @@ def _copy(results: str, path: str) -> None:
     """Copy the files of an earlier `shared` folder into the one in use, with their times. Raises SpecError."""
     try:
         shutil.copytree(Path(results, path, "files"), Path(results, SHARED_FILES), symlinks=True, dirs_exist_ok=True)
+        if (saves := Path(results, path, "progress")).exists():
+            shutil.copytree(saves, Path(results, SHARED_PROGRESS), dirs_exist_ok=True)
     except shutil.Error as error:
-        shutil.rmtree(Path(results, SHARED_FILES), ignore_errors=True)  # The volume may be full.
+        for copy in (SHARED_FILES, SHARED_PROGRESS):  # The volume may be full.
+            shutil.rmtree(Path(results, copy), ignore_errors=True)
         size = size_text(sum(size for _, size in sizes(results, path)))
         problem = f"the shared files of the training to resume ({size}) cannot be copied: {error.args[0][0][2]}"
         fix = f"make room on the volume, or delete old checkpoints in results/{path}/files, and submit again"
