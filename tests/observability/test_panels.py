@@ -39,6 +39,7 @@ def written() -> Iterator[Series]:
     for name, save, steps in (("b", "seen", 40), ("c", "pod_disk", 7)):
         yield series("paceline_training_unsaved_steps", name, steps, save=save)
         yield series("paceline_training_unsaved_seconds", name, steps / 2, save=save)
+        yield series("paceline_training_save_cost_ratio", name, 0.01, save=save)
     for worker in range(CROWD):
         latency = "paceline_worker_gradient_latency_seconds"
         yield series(f"{latency}_count", "crowd", growth=1, worker=str(worker))

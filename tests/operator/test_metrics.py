@@ -247,7 +247,9 @@ async def everything(api: Api, operator: Operator) -> dict[str, Family]:
         operator.health.pods.seen("a", "1", first=True)
     api.create()
     await running(
-        api, operator, progress={"origin": "New", "step": 10, "seconds": 1, "unsaved": {"steps": 5, "seconds": 1}}
+        api,
+        operator,
+        progress={"origin": "New", "step": 10, "seconds": 1, "unsaved": {"steps": 5, "seconds": 1, "save_cost": 0.01}},
     )
     families = exported(operator)
     api.end("digits-worker-1", code=1)

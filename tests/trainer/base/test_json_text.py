@@ -43,6 +43,7 @@ WITHOUT_FLOATS = {
     "launch/pod_setup/image_python.py",
     "diagnosis/probe/loader_samples.py",
     "examples/stacks/tiny.py",
+    "base/secret_masks.py",
 }  # Names, sizes, steps, lines and example texts.
 NOT_FINITE = [math.nan, math.inf, -math.inf]
 
