@@ -122,7 +122,7 @@ TRAININGS = (
         {"namespace": "Namespace", "training": "Training", "save": "Last save"},
         Target(_unsaved("paceline_training_unsaved_steps"), "Steps since"),
         Target(_unsaved("paceline_training_unsaved_seconds"), "Time since", unit="s"),
-        Target(_unsaved("paceline_training_save_cost_ratio"), "Cost of saves", unit="percentunit"),
+        Target(_unsaved("paceline_training_save_cost_ratio"), "Cost of saves", Presence.OWN_SAVES, "percentunit"),
         presence=Presence.OPERATOR,
         runbook="PacelineProgressLost",
     ),

@@ -57,6 +57,7 @@ class Presence(Enum):
     CROWD = (NO_MODE, f"Only with more than {MANY} workers")
     OPTIMIZERS = (NO_MODE, "Only with several optimizers")
     SAVES = (NO_MODE, "Only with spec.checkpoint")
+    OWN_SAVES = (NO_MODE, "Only once a measured script has saved twice")
     TABLES = (NO_MODE, "Only with embedding tables on servers")
     PULLS = (NO_MODE, "Only with embedding tables on servers, at level Detailed")
     MOMENTUM = (NO_MODE, "Only with localSteps.outer.momentum")
