@@ -19,7 +19,7 @@ tests:
           - exp_labels: {namespace: ml, training: a, severity: warning}
             exp_annotations:
               summary: ml/a has lost its work in a restart.
-              description: &description Its script started over, or restored its weights without its optimizer's state. It will do so again at each restart. The condition ProgressLost says what was lost, and how to resume.
+              description: &description Its script started over, or restored only a part of its state. It will do so again at each restart. The condition ProgressLost says what was lost, and how to resume.
               runbook_url: docs/runbooks/PacelineProgressLost.md
       - eval_time: 13m
         alertname: PacelineProgressLost
