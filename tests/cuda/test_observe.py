@@ -153,7 +153,7 @@ def test_counter_and_checksum_are_read_from_the_device_without_a_wait(tmp_path):
     job = start(tmp_path, [*OBSERVE, sys.executable, "-c", RESUMING], gpus=1)
     assert (job.code, "waits 0\n" in job.output, "stopped measuring" in job.output) == (0, True, False), job.output
     progress = job.result["progress"]
-    ((saved_step, checksum),) = (each.values() for each in progress["saves"])
+    ((saved_step, checksum),) = ((each["step"], each["checksum"]) for each in progress["saves"])
     assert (progress["first_step"], progress["step"], saved_step) == (5, 9, 8)
     assert checksum not in ("", progress["checksum"])
 
