@@ -2847,7 +2847,7 @@ spec:
                     type: boolean
                     description: 'Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter
                       then also ignores a spot node''s warning, so no checkpoint is saved on it. Default: false with `checkpoint`,
-                      and with `keepProgress` once the job has made a step without the warning ProgressNotKept; otherwise
+                      and from the first step of a job that `keepProgress` keeps, or that has a SIGTERM handler; otherwise
                       true.'
             x-kubernetes-validations:
             - rule: '!has(self.parameterServer) || !has(self.topology) && (!has(self.workers.launcher) || self.workers.launcher

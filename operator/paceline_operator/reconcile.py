@@ -307,10 +307,12 @@ def _with_answer(observed: Observed, servers: Sequence[Pod], progress: TrainingP
     observed = replace(observed, joined=saved is not None or (progress is not None and progress.training))
     if progress is None:
         return observed
-    is_kept = all(each.reason != HealthReason.PROGRESS_NOT_KEPT for each in progress.health)
+    may_save = progress.attempt is not None and progress.attempt.handles_sigterm
+    if observed.spec.run_policy.keep_progress:
+        may_save = all(each.reason != HealthReason.PROGRESS_NOT_KEPT for each in progress.health)
     return replace(
         observed,
-        keeps_progress=is_kept if progress.all_steps else None,
+        saves_before_stop=may_save if progress.all_steps else None,
         replaceable=progress.replaceable,
         reported_at=progress.time_spent.at if progress.time_spent else None,
         servers_end=progress.servers_end,

@@ -105,3 +105,9 @@ def test_clipping_after_unscaling_is_done_by_the_servers(tmp_path):
     job = train(tmp_path, "loop fp16 clip", "Synchronous")
     assert job.code == 0, job.output
     assert "clips its own" not in job.output
+
+
+@pytest.mark.sweep
+def test_ring_synchronizes_a_large_buffer_in_the_step_that_changes_it(tmp_path):
+    job = train(tmp_path, "large_buffer")
+    assert job.code == 0, job.output

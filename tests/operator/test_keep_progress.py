@@ -97,3 +97,16 @@ def test_pods_are_protected_from_autoscalers_while_progress_is_not_kept(policy, 
         assert await protection_after(2, health=[{"reason": "ProgressNotKept", "message": "why"}]) == DO_NOT_EVICT
 
     run(test)
+
+
+def test_script_with_its_own_handler_is_not_protected_from_the_signal():
+    async def test(api, api_client):
+        operator = Operator(api_client)
+        api.create(strategy="AllReduce")
+        await running(api, operator, step=1, progress={"origin": "New", "step": 1})
+        assert DO_NOT_EVICT.items() <= api.pods["digits-worker-1"]["metadata"]["annotations"].items()
+        api.answer = answer(2, progress={"origin": "New", "step": 2, "handles_sigterm": True})
+        await operator.poll_until_step(2)
+        assert DO_NOT_EVICT.keys().isdisjoint(api.pods["digits-worker-1"]["metadata"]["annotations"])
+
+    run(test)

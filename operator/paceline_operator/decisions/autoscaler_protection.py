@@ -1,4 +1,4 @@
-"""Let autoscalers evict the pods of a training with `keepProgress` only while it would save first. Pure."""
+"""Let autoscalers evict a training's pods only while it would save first. Pure."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,9 +12,9 @@ from paceline_operator.objects.node_preferences import DO_NOT_EVICT
 def changes(observed: Observed, raw_spec: Mapping[str, Any]) -> list[tuple[Pod, Mapping[str, str | None]]]:
     """Return the pods whose protection must change, each with its new annotations. None removes an annotation."""
     spec = observed.spec
-    is_kept = observed.keeps_progress
+    is_kept = observed.saves_before_stop
     is_default = spec.run_policy.protect_from_autoscalers is None and spec.checkpoint is None
-    if not (spec.run_policy.keep_progress and is_default) or is_kept is None or observed.state.broken:
+    if not is_default or is_kept is None or observed.state.broken:
         return []
     pods = [pod for pod in observed.current if pod.runs and pod.terminating is None]
     wanted = {}

@@ -18,7 +18,7 @@ def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[
     """Return the template with an anti-affinity preference for the `avoided` nodes, and autoscaler annotations.
 
     The annotations protect the pod from eviction if the run policy calls for that. The template's own values win.
-    With `keepProgress`, they are removed again while the training shows that it can save.
+    By default, they are removed again while the training shows that it can save.
     """
     metadata = template.get("metadata", {})
     protects = spec.run_policy.protect_from_autoscalers

@@ -3,9 +3,13 @@
 import json
 import re
 import shlex
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+from tests.support import runs
 from tests.trainer.keep_progress.jobs import TORCHRUN, Job
 
 pytestmark = pytest.mark.slow
@@ -72,3 +76,17 @@ def test_save_that_does_not_load_costs_no_restart_and_no_wrong_weight(tmp_path):
     job.assert_same_weights(Job(tmp_path / "control", "with_trainer").run("--stall-timeout=100s"))
     assert "optimizer 1's step of parameter 0.0 was not restored" in json.dumps(job.result["health"])
     assert job.steps()[-12:] == list(range(1, 13))
+
+
+def test_run_that_is_still_alive_cannot_be_resumed(tmp_path):
+    job = Job(tmp_path, "plain_loop")
+    (tmp_path / "slow").touch()
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(job.run)
+        runs.eventually((tmp_path / "steps").exists)
+        command = runs.command(Path("training.yaml"), Path("second"), "--resume", "run")
+        second = subprocess.run(command, cwd=tmp_path, env=job.variables, capture_output=True, text=True)
+        (tmp_path / "slow").unlink()
+    assert (second.returncode, "is still running; stop it first" in second.stderr) == (2, True), second.stderr
+    assert first.result().steps() == list(range(1, 13))
+    assert job.result["progress"]["handles_sigterm"]

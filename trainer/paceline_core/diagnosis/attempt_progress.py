@@ -75,5 +75,6 @@ class AttemptProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_stages: bool = False  # Its framework has begun to count again, while `step` continues.
     is_cut_off: bool = False  # Its processes were killed, and may have made steps after `step`.
     is_stopping: bool = False  # Its ranks are saving before a stop, with `runPolicy.keepProgress`.
+    handles_sigterm: bool = False  # The script has a handler of its own, which may save.
     unsaved: Unsaved | None = None
     slow_lines: SlowLines = ()  # Slowest first.

@@ -47,6 +47,7 @@ class StartEvidence:
     previous_steps: bounds.Count | None = None  # Of the process that had this rank before its launcher restarted it.
     batch: bounds.Token = ""  # A checksum of the model's first inputs.
     continues_run: bool = False  # The training was asked to resume an earlier one, and has got its files.
+    handles_sigterm: bool = False
 
 
 @dataclass(frozen=True)

@@ -120,5 +120,5 @@ class RunPolicy(Strict):
         default=None,
         description="Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter then "
         "also ignores a spot node's warning, so no checkpoint is saved on it. Default: false with `checkpoint`, and "
-        "with `keepProgress` once the job has made a step without the warning ProgressNotKept; otherwise true.",
+        "from the first step of a job that `keepProgress` keeps, or that has a SIGTERM handler; otherwise true.",
     )

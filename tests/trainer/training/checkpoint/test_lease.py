@@ -62,6 +62,7 @@ def test_training_that_went_silent_loses_the_folder_even_if_it_returns(to, pause
 def test_damaged_lease_stops_nothing(tmp_path, damage):
     storage.of(f"{tmp_path}/test").write(lease.FILE, damage)
     lease_of(tmp_path, "0a").renew()
+    assert (tmp_path / "test" / lease.FILE).read_text().endswith("UID 0a")
 
 
 def test_fresh_start_deletes_no_checkpoint_of_a_live_training(tmp_path, pauses):

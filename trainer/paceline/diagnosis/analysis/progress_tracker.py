@@ -28,6 +28,7 @@ from paceline_core.diagnosis.script_progress import (
     STAGING_PREFIX,
     TIME_SHARE,
     WARNING_LENGTH,
+    Framework,
     ScriptProgress,
     SeenSave,
 )
@@ -168,6 +169,7 @@ class ProgressTracker:
         unreported_seconds = unreported * self._clock.seconds / max(1, steps - 1)
         step = found.first_step + steps + unreported
         evidence = self._evidence if self._resume else None
+        start = evidence.start if evidence else None
         saves = [
             SavedWeights(
                 found.first_step + each.step, each.weights, each.next_batch, *self._next_steps.get(each.step, ())
@@ -175,7 +177,7 @@ class ProgressTracker:
             for each in self._saves()
         ]
         return AttemptProgress(
-            id=evidence.start.id if evidence else "",
+            id=start.id if start else "",
             origin=str(found.origin),
             first_step=found.first_step,
             resumed_from=found.resumed_from,
@@ -183,12 +185,14 @@ class ProgressTracker:
             step=step,
             seconds=round(self._clock.seconds + unreported_seconds, 3),
             idle_seconds=round(max(0.0, now - self._clock.last - unreported_seconds), 3),
-            checksum=evidence.start.weights if evidence else "",
-            batch=evidence.start.batch if evidence else "",
+            checksum=start.weights if start else "",
+            batch=start.batch if start else "",
             saves=tuple(saves),
             has_stages=bool(evidence and evidence.has_stages),
             is_cut_off=self._ended_after is None,
             is_stopping=bool(evidence and evidence.keeping and evidence.keeping.is_stopping),
+            # Lightning always has a handler, which saves nothing by default.
+            handles_sigterm=bool(start and start.handles_sigterm and start.framework != Framework.LIGHTNING),
             unsaved=self._unsaved(found, step, now - self._clock.last + self._clock.seconds, now),
             slow_lines=self._slow_lines,
         )

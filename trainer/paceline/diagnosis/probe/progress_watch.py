@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -165,6 +166,7 @@ class ProgressWatch:
             may_have_loaded=self._saves.may_have_loaded or not self._sees_all_loads,
             previous_steps=self.previous_steps,
             continues_run=CONTINUES_RUN in os.environ,
+            handles_sigterm=callable(signal.getsignal(signal.SIGTERM)),
         )
         self._saves.loads.remove()
 

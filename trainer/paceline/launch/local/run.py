@@ -3,10 +3,14 @@
 The restart policy for killed processes is in paceline/launch/local/restarts.py.
 """
 
+import fcntl
 import secrets
 import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from paceline.base import json_text
@@ -35,8 +39,7 @@ def run(request: Request, display: Display) -> int:
     saved = request.resume.manifest() if request.resume else None
     if saved and saved.run_id:
         request = replace(request, run_id=saved.run_id)
-    _make_folder(request)
-    with private_writing.owner_only() as umask:
+    with _own_saves(request), private_writing.owner_only() as umask:
         try:
             return _run(request, display, umask)
         except SpecError:  # Nothing has started, for example because a port is in use.
@@ -47,6 +50,29 @@ def run(request: Request, display: Display) -> int:
         finally:
             if request.continued is not None and not request.saves_folder.exists():  # A success has deleted it.
                 (request.folder / SAVES).unlink(missing_ok=True)
+
+
+@contextmanager
+def _own_saves(request: Request) -> Iterator[None]:
+    """Create the run's folder. Raises SpecError if a run that is still alive has the same saves of `keepProgress`."""
+    with ExitStack() as files:
+
+        def lock(folder: Path) -> None:
+            try:
+                fcntl.flock(files.enter_context((folder / MANIFEST).open()), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise SpecError(
+                    [f"--resume {request.continued}: that training is still running; stop it first"]
+                ) from None
+            except OSError:
+                pass  # Some network file systems have no locks.
+
+        if request.continued is not None:
+            lock(request.saves_folder.parents[1])  # The folder of the first run.
+        _make_folder(request)
+        if request.continued is None:
+            lock(request.folder)
+        yield
 
 
 def _run(request: Request, display: Display, umask: int) -> int:

@@ -1,8 +1,8 @@
 """Broadcast worker 0's buffers, such as BatchNorm's statistics, to all workers in each step.
 
 Buffers are found by name, because a module may replace their tensors. Small ones are sent together in each step. A
-large one, such as a 16 MiB causal mask, is sent only if it has changed on some worker: in the same step on the CPU, and
-a step later on a GPU, for which the host must not wait. After a ring is rebuilt, a worker that missed a broadcast gets
+large one, such as a 16 MiB causal mask, is sent only if it has changed on some worker. On a GPU, the host would have
+to wait to learn that, so it is always sent, as with DDP. After a ring is rebuilt, a worker that missed a broadcast gets
 the small buffers from one that has them.
 """
 
@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
-from paceline.base._torch.device import Readback
 from paceline.base._torch.tensors import buffer_table, copy_each
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline_core.errors import PeerLost
@@ -57,8 +56,6 @@ class Buffers:
         self.exchanges = 0
         self._arriving: list[tuple[Any, _Packed]] = []
         self._changed: tuple[Any, torch.Tensor] | None = None  # This step's change count per large buffer.
-        self._counts: Readback | None = None  # The same on a device.
-        self._due_counts: Readback | None = None  # Those of the previous step, except in a process's first step.
         self._slots: list[BufferSlot] = []
         self._large_changed = False  # A large buffer has changed at some point.
         self._layout_changed = False
@@ -114,7 +111,7 @@ class Buffers:
             self._send(self._incoming)
             if self._sent:
                 self._mark_completed()
-        if self._large:
+        if self._watchers:
             self._count_changes()
 
     def _mark_completed(self) -> None:
@@ -195,7 +192,7 @@ class Buffers:
 
     def mark_synchronized(self) -> None:
         """Record that every worker has set the buffers to the same values."""
-        self._watchers = [_watch(buffer) for buffer in self._large]
+        self._watchers = [_watch(buffer) for buffer in self._large if self._device.type == "cpu"]
 
     def drain(self) -> None:
         """Wait until the operations on a broken group have failed."""
@@ -215,7 +212,7 @@ class Buffers:
         if again and self._sent is not self._is_source:
             self._turn_around(again[0])
         self._arriving = [(self._group.broadcast(packed.flat, 0), packed) for packed in again]
-        if again and self._large:
+        if again and self._watchers:
             none = torch.zeros(len(self._large), dtype=torch.int64, device=self._device)
             self._changed = self._group.allreduce([none]), none
 
@@ -244,9 +241,8 @@ class Buffers:
         self._incoming = _Packed(small, self._device) if small else None
         self._copy = _Packed(small, self._device) if small else None
         self._large = [p for p in slots if p.nbytes > SMALL_BYTES]
-        self._watchers = [_watch(buffer) for buffer in self._large]
+        self.mark_synchronized()
         self._changed = None
-        self._counts = None
 
     def _search(self) -> None:
         """Look for buffers that the model has gained or lost, and adopt the new set once all workers have the same one.
@@ -274,15 +270,8 @@ class Buffers:
         changed = torch.stack([watcher.changed_flag(self._device) for watcher in self._watchers])
         for watcher in self._watchers:
             watcher.reset()
-        self._large_changed = self._large_changed or changed.device.type != "cpu" or bool(changed.any())
-        work = self._group.allreduce([changed])
-        if changed.is_cpu:
-            self._changed = work, changed
-        else:
-            work.wait()
-            counts = Readback(changed)
-            self._due_counts = self._counts or counts
-            self._counts = counts
+        self._large_changed = self._large_changed or bool(changed.any())
+        self._changed = self._group.allreduce([changed]), changed
 
     def _send_changed(self) -> None:
         """Broadcast the large buffers that have changed, and wait for them."""
@@ -296,12 +285,12 @@ class Buffers:
         self._arriving.clear()
         if not self._sent:
             packed.unpack()
-        for index in indices:
+        for index in indices if self._watchers else ():
             self._watchers[index].reset()
 
     def _read_counts(self) -> list[int]:
         if self._changed is None:
-            return self._due_counts.wait().tolist() if self._due_counts else []
+            return [] if self._watchers else [1] * len(self._large)
         work, counts = self._changed
         try:
             work.wait()
