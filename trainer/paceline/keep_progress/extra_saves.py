@@ -3,7 +3,9 @@
 1. A few times between two saves, at a boundary that they have agreed on, the ranks exchange their state in one small
    collective. From that, each of them computes the same decision, and the boundary of the next exchange.
 2. If a save is due, the framework writes it into a staging folder, and the ranks exchange whether that has worked.
-3. A thread in one rank of each machine moves the files to the volume. All ranks' threads then report to the store.
+   If the memory allows it, the large files are only copied into buffers; see `_torch/deferred_files.py`.
+3. A thread in each rank writes those to the volume, one of each machine moves the staged files there, and all report
+   to the store.
 4. Once all have reported, the thread of rank 0 writes the record, without which no attempt uses the save.
 
 Any other save cancels the threads, because it is newer.
@@ -27,10 +29,11 @@ import torch
 
 from paceline.keep_progress import fingerprints, save_schedule, staging
 from paceline.keep_progress._torch import process_group
+from paceline.keep_progress._torch.deferred_files import DeferredFile, DeferredFiles, Writer
 from paceline.keep_progress.agreement import JOIN_SECONDS, PREFIX
 from paceline.keep_progress.keeper import Keeper
 from paceline.keep_progress.save_schedule import DIRECT, Room, SaveCost
-from paceline_core.diagnosis.script_progress import STAGING_PREFIX
+from paceline_core.diagnosis.script_progress import STAGING_PREFIX, WRITING_THREAD
 
 TRAINED_BYTES = 16  # Of a checkpoint, for each trained value: two copies in float32, and Adam's two moments.
 TIMED_STEPS = 20
@@ -67,6 +70,9 @@ class ExtraSaves:
         self._costs: list[SaveCost] = []
         self._write: _Write | None = None
         self._said: set[str] = set()
+        self.deferred = DeferredFiles()
+        self._may_defer = False
+        self._has_failed = False  # The framework may need the files that it has just written.
         for folder in keeper.settings.staging:  # An earlier attempt may have been killed during its copy.
             shutil.rmtree(self._staging_in(folder), ignore_errors=True)
 
@@ -99,6 +105,7 @@ class ExtraSaves:
         if obstacle := save_schedule.obstacle(rooms, size, self._has_script_saved):
             self._say(f"no extra saves are made while {obstacle}")
             return None
+        self._may_defer = save_schedule.fits_in_memory(rooms, size) and not self._has_failed
         return folder
 
     def save(
@@ -106,21 +113,27 @@ class ExtraSaves:
         folder: Path,
         parent: str,
         model: torch.nn.Module,
+        writers: Iterable[Writer],
         write: Callable[[Path], str],
         commit: Callable[[], None],
     ) -> None:
         """Make the save `folder`. `write` fills a folder and returns a problem or "", and `commit` records the save."""
         self._saved_at = time.monotonic()
         written = folder if parent == DIRECT else self._staging_in(parent) / folder.name
-        problem = write(written) or ("" if _is_finite(model) else NOT_FINITE)
+        with self.deferred.deferring(written, writers if self._may_defer else ()):
+            problem = write(written) or ("" if _is_finite(model) else NOT_FINITE)
+        files, self.deferred.files = self.deferred.files, []
         problem = next(filter(None, process_group.from_all_ranks(problem)), "")
         self._stepped_at = time.monotonic()
         if problem:
+            self._has_failed |= problem != NOT_FINITE
             shutil.rmtree(written, ignore_errors=True)
             self._say(f"an extra save is discarded, because {problem}")
             return
         pause = self._stepped_at - self._saved_at
-        self._write = _Write(SaveCost(pause, pause if parent == DIRECT else 0.0))
+        self._keeper.extra_save_made(f"/{STAGING_PREFIX}/{folder.name}/", pause)
+        pause -= self.deferred.allocating_seconds
+        self._write = _Write(SaveCost(pause, pause if parent == DIRECT else 0.0), files)
         self._write.start(lambda own: self._store(own, written, folder, commit))
 
     def _store(self, write: _Write, written: Path, folder: Path, commit: Callable[[], None]) -> None:
@@ -131,7 +144,10 @@ class ExtraSaves:
             try:
                 if written != folder:
                     staging.move(written, folder, write.canceled)
-            except OSError as error:
+                for file in write.files:
+                    if not write.canceled.is_set():
+                        staging.write_durably(file.write, folder / file.name)
+            except Exception as error:  # Each library has errors of its own.
                 log.warning("paceline: an extra save is discarded, because it cannot be stored: %s", error)
                 self._group.store.add(failures, 1)
             if write.canceled.is_set() or not self._group.meet(folder.name, PEER_SECONDS * is_first, write.canceled):
@@ -164,6 +180,7 @@ class ExtraSaves:
         room = Room(0, 0, ())
         with suppress(OSError):
             room = staging.room(settings.staging, settings.may_stage_on_disk, self._call)
+        room = room._replace(held=self.deferred.nbytes)
         own_bytes = checkpoint_bytes(model.parameters(), is_own_shard=True) if model else 0
         waited = time.monotonic() - self._saved_at
         step_seconds = max(median(self._steps), 1e-6)
@@ -183,7 +200,8 @@ class ExtraSaves:
 class _Write:
     """The background part of one save on one rank. `seconds` is its duration, once it has ended."""
 
-    def __init__(self, cost: SaveCost) -> None:
+    def __init__(self, cost: SaveCost, files: list[DeferredFile]) -> None:
+        self.files = files
         self.cost = cost  # Before the write.
         self.slowdown = 0.0  # Seconds by which the steps meanwhile were longer than usual.
         self.seconds: float | None = None
@@ -196,7 +214,7 @@ class _Write:
             work(self)
             self.seconds = time.monotonic() - began
 
-        self._thread = threading.Thread(target=run, name="keep-progress-write", daemon=True)
+        self._thread = threading.Thread(target=run, name=WRITING_THREAD, daemon=True)
         self._thread.start()
 
     def cancel(self) -> None:

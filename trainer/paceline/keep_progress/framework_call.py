@@ -28,6 +28,7 @@ from paceline.base import json_text
 from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files, fingerprints, saves
 from paceline.keep_progress._torch import process_group
+from paceline.keep_progress._torch.deferred_files import DeferredFile, Writer
 from paceline.keep_progress.data_position import DataPosition
 from paceline.keep_progress.extra_saves import ExtraSaves, checkpoint_bytes
 from paceline.keep_progress.keeper import Keeper
@@ -67,7 +68,10 @@ class Adapter(Protocol):
     def loop_state(self) -> dict[str, Any]:
         """Return the position of the framework's loop and its totals, as plain values."""
 
-    def loaded_names(self, checkpoint: Path) -> Collection[str] | None:
+    def writers(self) -> Sequence[Writer]:
+        """Return the functions with which the framework writes a file, and which need no other rank."""
+
+    def loaded_names(self, checkpoint: Path, deferred: Sequence[DeferredFile]) -> Collection[str] | None:
         """Return the names of the tensors that the framework would load from a checkpoint, or None for all."""
 
     def later_checkpoints(self) -> Sequence[str]:
@@ -232,7 +236,12 @@ class FrameworkCall:
             return failure
 
         self._extra.save(
-            folder, parent, model, write, lambda: saves.commit(folder, step, False, folder / name, later, is_extra=True)
+            folder,
+            parent,
+            model,
+            adapter.writers(),
+            write,
+            lambda: saves.commit(folder, step, False, folder / name, later, is_extra=True),
         )
 
     def _next_folder(self, step: int) -> Path:
@@ -281,7 +290,7 @@ class FrameworkCall:
         assert self.state is not None
         model = self.state.model
         now = fingerprints.of_model(model)
-        loaded = adapter.loaded_names(checkpoint) if self._group.rank == 0 else None
+        loaded = adapter.loaded_names(checkpoint, self._extra.deferred.files) if self._group.rank == 0 else None
         named = model.named_parameters(remove_duplicate=False)
         saved = {id(each) for name, each in named if loaded is None or name in loaded}
         left_out = [

@@ -151,6 +151,10 @@ class Keeper:
             script_warnings.warn("%s", message)
         self._report(is_stopping=False, warning=message[:WARNING_LENGTH])
 
+    def extra_save_made(self, path: str, seconds: float) -> None:
+        """Report that the training has just paused for an extra save, which does not count yet."""
+        self._report(copied=path, copy_seconds=seconds)
+
     def extra_save_stored(self, name: str) -> None:
         """Report that the extra save with this name now counts. Any thread may call this."""
         self._report(extra_save=name)

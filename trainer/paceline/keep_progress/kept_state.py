@@ -61,7 +61,8 @@ class KeptState:
             "script": self.script.state_dict(),
             "values": plain_values.encode(values),
         }
-        torch.save(part, str(file))
+        with file.open("wb") as opened:  # Unlike a path, this is never deferred.
+            torch.save(part, opened)
 
     def restore(self, part: RankPart) -> None:
         """Restore what the framework has left out, and compare all with the save. Raises ValueError if it differs.

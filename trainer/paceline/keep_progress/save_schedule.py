@@ -35,6 +35,7 @@ class Room(NamedTuple):
     memory: float
     volume: float
     staging: Sequence[tuple[str, float, bool]]  # Each folder, its free bytes, and whether it is in memory.
+    held: float = 0.0  # The memory that the buffers of earlier saves have taken.
 
 
 def interval(costs: Sequence[SaveCost], size: float, is_staged: bool) -> float:
@@ -50,6 +51,11 @@ def obstacle(rooms: Sequence[Room], size: float, has_script_saved: bool) -> str:
     if min(each.volume for each in rooms) < VOLUME_ROOM * size:
         return NO_VOLUME
     return "" if has_script_saved or min(each.memory for each in rooms) >= WORKING_MEMORY * size else NO_MEMORY
+
+
+def fits_in_memory(rooms: Sequence[Room], size: float) -> bool:
+    """Return True if all machines can keep buffers for a checkpoint, which may be rounded up to twice its size."""
+    return min(each.memory + each.held for each in rooms) >= (WORKING_MEMORY + STAGING_ROOM) * size
 
 
 def staging_folder(rooms: Sequence[Room], size: float) -> str:

@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -32,6 +32,14 @@ def room(folders: Iterable[str], may_use_disk: bool, volume: Path) -> Room:
     memory = cgroups.MemoryLimits(cgroups.ROOT).room()
     free_volume = shutil.disk_usage(volume).free if os.access(volume, os.W_OK) else 0
     return Room(sys.maxsize if memory is None else memory, free_volume, sorted(staging, key=lambda each: not each[2]))
+
+
+def write_durably(write: Callable[[str], object], file: Path) -> None:
+    """Have a function write a file, and wait until the storage has it."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    write(str(file))
+    with file.open("rb") as written:
+        os.fsync(written.fileno())
 
 
 def move(staged: Path, target: Path, canceled: threading.Event) -> None:

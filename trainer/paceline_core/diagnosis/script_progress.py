@@ -19,6 +19,7 @@ MAX_SLOW_LINES = 3
 LOCATION_LENGTH = 160
 LEAST_SECONDS = 30.0  # Between two saves that Paceline makes or advises.
 TIME_SHARE = 0.01  # Of the training's time, which they may cost.
+WRITING_THREAD = "keep-progress-write"  # It writes the files of an extra save.
 STAGING_PREFIX = "paceline-staged-"  # Of the folder in which `runPolicy.keepProgress` stages its extra saves.
 
 
@@ -71,6 +72,8 @@ class Keeping:
     is_stopping: bool = False  # The ranks are agreeing on a step, or saving at it.
     warning: Annotated[str, bounds.Meta(max_length=WARNING_LENGTH)] = ""  # Why a stop loses steps, or has lost some.
     extra_save: bounds.Text = ""  # The name of the latest one that is stored, which is a part of its path.
+    copied: bounds.Text = ""  # The path of the latest one that was made, and the pause for it.
+    copy_seconds: bounds.Seconds = 0.0
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 
 from paceline.keep_progress import agreement, keeper, staging
-from paceline.keep_progress._torch import lightning_trainer, transformers_trainer
+from paceline.keep_progress._torch import deferred_files, lightning_trainer, transformers_trainer
 from paceline.keep_progress.kept_state import KeptState
 from paceline.keep_progress.stop_folder import StopFolder, StopSettings
 from paceline.launch.local.ports import unused_port
@@ -36,6 +36,7 @@ MOST_ATTEMPTS = 10
 agreement.IDLE_SECONDS = 0.01
 keeper.RELEASE_SECONDS = 0.0
 staging.SPARED_DISK = 0.0
+deferred_files.LEAST_BYTES = 1
 
 
 class Script:

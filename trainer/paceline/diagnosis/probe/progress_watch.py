@@ -90,6 +90,8 @@ class ProgressWatch:
 
     def set_keeping(self, keeping: Keeping) -> None:
         """Report the state of `runPolicy.keepProgress` at once. Any thread may call this."""
+        if keeping.copied != (self._keeping or Keeping()).copied:
+            self._saves.add_extra(keeping.copied, keeping.copy_seconds)
         self._keeping = keeping
         self._announce()
 

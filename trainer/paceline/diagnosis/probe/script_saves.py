@@ -39,7 +39,7 @@ from paceline.diagnosis._torch.entry_points import AfterCall, Begin
 from paceline.diagnosis.probe import tensor_sizes
 from paceline.diagnosis.probe.input_checksums import StepInputs, sample, token
 from paceline.diagnosis.probe.step_counters import LIGHTNING_PACKAGES
-from paceline_core.diagnosis.script_progress import MAX_SAVES, SeenSave
+from paceline_core.diagnosis.script_progress import MAX_SAVES, WRITING_THREAD, SeenSave
 from paceline_core.text_length import TEXT_LENGTH
 
 SAMPLED_TENSORS = 32
@@ -152,6 +152,14 @@ class ScriptSaves:
             self._thread = threading.get_ident()
             self._shape = max((each.shape for each in trained_parameters(optimizer)), key=math.prod, default=None)
 
+    @fail_safe("saves")
+    def add_extra(self, path: str, seconds: float) -> None:
+        """Record an extra save of `runPolicy.keepProgress`, which has just ended. Its files may be written later."""
+        if self._process == os.getpid():
+            self._begin(None)(None)
+            self._saves[-1].path = path
+            self._saves[-1].began = self._saves[-1].ended - seconds
+
     def model_called(self, arguments: Any) -> None:
         """Sample the first inputs after a save, unless they begin a pass, which may rightly be like the first one."""
         if not self._saves or (save := self._saves[-1]).is_followed:
@@ -178,6 +186,8 @@ class ScriptSaves:
     def _saves_state(
         self, names: tuple[str, str], is_alone: bool, arguments: tuple[Any, ...], keywords: Any
     ) -> AfterCall | None:
+        if threading.current_thread().name == WRITING_THREAD:
+            return None
         state, target, *_ = *arguments, *(keywords.get(name) for name in names[len(arguments) :])
         ended = self._begin(target) if self._process == os.getpid() and self._holds_weights(state) else None
         if is_alone and not _path(target):  # Tensors are also pickled through a buffer.

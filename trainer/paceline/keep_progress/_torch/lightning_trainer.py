@@ -20,6 +20,7 @@ from typing import Any
 from paceline.base._torch import compat
 from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.keep_progress import fingerprints
+from paceline.keep_progress._torch.deferred_files import Writer
 from paceline.keep_progress._torch.replaced import replaced, wrapped
 from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
@@ -151,7 +152,12 @@ class KeptFit:
             "first_optimizers": self._first_optimizers,
         }
 
-    def loaded_names(self, _: Path) -> None:
+    def writers(self) -> list[Writer]:
+        """Return the function of Lightning's own plugin for files. Another plugin may call collectives."""
+        plugin = self._trainer.strategy.checkpoint_io
+        return [(plugin, "save_checkpoint")] if type(plugin) is self._package.plugins.TorchCheckpointIO else []
+
+    def loaded_names(self, *_: object) -> None:
         """Return None, because Lightning loads all weights."""
 
     def later_checkpoints(self) -> list[str]:

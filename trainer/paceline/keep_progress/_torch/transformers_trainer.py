@@ -12,7 +12,7 @@ import inspect
 import json
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cache, partial, wraps
 from pathlib import Path
@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from paceline.base._torch import compat
 from paceline.keep_progress import generators, identity
+from paceline.keep_progress._torch.deferred_files import DeferredFile, Writer
 from paceline.keep_progress._torch.replaced import do_nothing, replaced, wrapped
 from paceline.keep_progress.data_position import RECENT
 from paceline.keep_progress.framework_call import FrameworkCall
@@ -41,6 +42,12 @@ REQUIRED = (
     "_maybe_log_save_evaluate",
     "get_batch_samples",
     "callback_handler.on_train_begin",
+)
+WRITERS = (
+    ("torch", "save"),
+    ("safetensors.torch", "save_file"),
+    ("transformers.modeling_utils", "safe_save_file"),
+    ("peft.peft_model", "safe_save_file"),
 )
 TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 ONLY_SHOW = ("ProgressCallback", "NotebookProgressCallback", "JITCheckpointCallback")
@@ -165,12 +172,16 @@ class KeptTrainer:
             "evaluated": list(getattr(trainer, "_eval_dataloaders", ())),
         }
 
-    def loaded_names(self, checkpoint: Path) -> Collection[str] | None:
+    def writers(self) -> list[Writer]:
+        """Return the functions that write the weights and the optimizer's state."""
+        return [(sys.modules.get(module), name) for module, name in WRITERS]
+
+    def loaded_names(self, checkpoint: Path, deferred: Sequence[DeferredFile]) -> Collection[str] | None:
         """Return the names in the weights' files. Trainer loads no tensor that it has saved under another name."""
         trainer = self._trainer
         if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled or any(checkpoint.glob("pytorch_model*.bin")):
             return None
-        names: set[str] = set()
+        names = {name for file in deferred if file.name.match("model*.safetensors") for name in file.state}
         for file in checkpoint.glob("model*.safetensors"):
             with file.open("rb") as opened:
                 names.update(json.loads(opened.read(int.from_bytes(opened.read(8), "little"))))
