@@ -37,3 +37,12 @@ def test_other_files_are_written_at_once(tmp_path):
         for name, state in files.items():
             torch.save(state, tmp_path / name)
     assert (deferred.files, [(tmp_path / name).exists() for name in files]) == ([], [True] * 3)
+
+
+def test_copy_keeps_the_memory_format(tmp_path):
+    deferred = DeferredFiles()
+    plain = torch.randn(64, 64, 16, 16)
+    for moment in (plain, plain.to(memory_format=torch.channels_last)):
+        with deferred.deferring(tmp_path, WRITERS):
+            torch.save([moment], tmp_path / "optimizer.pt")
+        torch.testing.assert_close(deferred.files[0].state, [moment], rtol=0, atol=0, check_stride=True)

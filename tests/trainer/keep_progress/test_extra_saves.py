@@ -4,8 +4,10 @@ import os
 from pathlib import Path
 
 import pytest
+import torch
 
-from paceline.keep_progress import save_schedule
+from paceline.keep_progress import save_schedule, saves
+from paceline.keep_progress.extra_saves import checkpoint_bytes
 from paceline.keep_progress.save_schedule import DIRECT, NO_MEMORY, NO_VOLUME, Room, SaveCost
 from paceline_core.lifecycle.launch import LIMITED_DISK, Role
 from paceline_core.spec import TrainingSpec
@@ -45,6 +47,28 @@ def test_save_that_cannot_be_stored_costs_only_itself(tmp_path):
     ((control, kept),) = outcomes(tmp_path, [job("trainer", f"{EXTRA}, failing volume", ("stop", 9))])
     assert (kept["extra saves"], kept["steps"], kept["warnings"]) == (0, control["steps"], [])
     assert "an extra save is discarded, because it cannot be stored" in kept["log"]
+
+
+@pytest.mark.slow
+def test_write_error_on_one_rank_leaves_no_other_in_a_collective(tmp_path):
+    ((control, kept),) = outcomes(tmp_path, [job("trainer", f"{EXTRA}, fsdp, full staging", ranks=2)])
+    assert (kept["extra saves"], kept["steps"]) == (0, control["steps"])
+    assert "an extra save is discarded" in kept["log"]
+
+
+def test_lazy_parameter_has_no_size():
+    model = torch.nn.Sequential(torch.nn.Linear(3, 1), torch.nn.LazyLinear(1))
+    assert checkpoint_bytes(model, is_own_shard=True) == checkpoint_bytes(model) == 4 * 16
+
+
+def test_extra_saves_keep_the_scripts_newest_checkpoint_usable(tmp_path):
+    (tmp_path / "own.pt").write_text("weights")
+    for step in (5, 6, 7, 8):
+        folder = tmp_path / "call" / f"{step}-a-{step:06}"
+        folder.mkdir(parents=True)
+        saves.part_of(folder, 0).write_text("part")
+        saves.commit(folder, step, False, tmp_path / "own.pt" if step == 5 else folder, [], is_extra=step > 5)
+    assert [each.record.step for each in saves.of_call(tmp_path / "call")] == [8, 7, 5]
 
 
 def with_tmpfs(folder, megabytes):

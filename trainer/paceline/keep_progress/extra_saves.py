@@ -53,6 +53,7 @@ class RankStatus(NamedTuple):
     step_seconds: float
     costs: list[SaveCost]
     own_bytes: int
+    all_bytes: int
 
 
 class ExtraSaves:
@@ -94,7 +95,7 @@ class ExtraSaves:
         ranks = self._exchange(model, can_save())
         first = ranks[0]
         rooms = [each.room for each in ranks]
-        size = checkpoint_bytes(model.parameters()) if model and all(each.can_save for each in ranks) else None
+        size = max(each.all_bytes for each in ranks) if all(each.can_save for each in ranks) else None
         folder = save_schedule.staging_folder(rooms, size or 0)
         interval = fixed or save_schedule.interval(first.costs, first.own_bytes, is_staged=folder != DIRECT)
         is_ready = first.waited >= interval and not any(each.is_writing for each in ranks)
@@ -125,13 +126,13 @@ class ExtraSaves:
         files, self.deferred.files = self.deferred.files, []
         problem = next(filter(None, process_group.from_all_ranks(problem)), "")
         self._stepped_at = time.monotonic()
+        pause = self._stepped_at - self._saved_at
+        self._keeper.extra_save_made(f"/{STAGING_PREFIX}/{folder.name}/", pause)
         if problem:
             self._has_failed |= problem != NOT_FINITE
             shutil.rmtree(written, ignore_errors=True)
             self._say(f"an extra save is discarded, because {problem}")
             return
-        pause = self._stepped_at - self._saved_at
-        self._keeper.extra_save_made(f"/{STAGING_PREFIX}/{folder.name}/", pause)
         pause -= self.deferred.allocating_seconds
         self._write = _Write(SaveCost(pause, pause if parent == DIRECT else 0.0), files)
         self._write.start(lambda own: self._store(own, written, folder, commit))
@@ -145,8 +146,7 @@ class ExtraSaves:
                 if written != folder:
                     staging.move(written, folder, write.canceled)
                 for file in write.files:
-                    if not write.canceled.is_set():
-                        staging.write_durably(file.write, folder / file.name)
+                    staging.write_durably(file.write, folder / file.name, write.canceled)
             except Exception as error:  # Each library has errors of its own.
                 log.warning("paceline: an extra save is discarded, because it cannot be stored: %s", error)
                 self._group.store.add(failures, 1)
@@ -181,10 +181,10 @@ class ExtraSaves:
         with suppress(OSError):
             room = staging.room(settings.staging, settings.may_stage_on_disk, self._call)
         room = room._replace(held=self.deferred.nbytes)
-        own_bytes = checkpoint_bytes(model.parameters(), is_own_shard=True) if model else 0
+        sizes = (0, 0) if model is None else (checkpoint_bytes(model, is_own_shard=True), checkpoint_bytes(model))
         waited = time.monotonic() - self._saved_at
         step_seconds = max(median(self._steps), 1e-6)
-        own = RankStatus(room, self._write is not None, can_save, waited, step_seconds, self._costs, own_bytes)
+        own = RankStatus(room, self._write is not None, can_save, waited, step_seconds, self._costs, *sizes)
         ranks = [RankStatus(*each) for each in process_group.from_all_ranks(own)]
         return [each._replace(room=Room(*each.room), costs=[SaveCost(*cost) for cost in each.costs]) for each in ranks]
 
@@ -223,15 +223,25 @@ class _Write:
         self._thread.join(JOIN_SECONDS)  # The storage may hold it up for longer.
 
 
-def checkpoint_bytes(parameters: Iterable[torch.Tensor], is_own_shard: bool = False) -> int:
+def checkpoint_bytes(model: torch.nn.Module, is_own_shard: bool = False) -> int:
     """Return an upper estimate of the size of a checkpoint, or of this rank's share of one."""
     return sum(
-        (fingerprints.own_shard(each).numel() if is_own_shard else getattr(each, "ds_numel", each.numel()))
+        (fingerprints.own_shard(each).numel() if is_own_shard else _whole_count(each))
         * (TRAINED_BYTES if each.requires_grad else each.element_size())
-        for each in parameters
+        for each in _parameters(model)
     )
 
 
+def _parameters(model: torch.nn.Module) -> list[torch.Tensor]:
+    return [each for each in model.parameters() if not torch.nn.parameter.is_lazy(each)]
+
+
+def _whole_count(parameter: torch.Tensor) -> int:
+    """Return the elements of a parameter on all ranks together. FSDP1's own count is that of this rank's part."""
+    is_part = hasattr(parameter, "_fsdp_flattened")
+    return int(getattr(parameter, "ds_numel", parameter.numel() * (process_group.current().size if is_part else 1)))
+
+
 def _is_finite(model: torch.nn.Module) -> bool:
-    shards = (fingerprints.own_shard(each).detach() for each in model.parameters() if each.requires_grad)
+    shards = (fingerprints.own_shard(each).detach() for each in _parameters(model) if each.requires_grad)
     return all(math.isfinite(each.sum(dtype=torch.float32)) for each in shards if each.is_floating_point())

@@ -307,7 +307,7 @@ class FrameworkCall:
         if self._problem() or self.state is None:
             return False
         with suppress(OSError):
-            size = checkpoint_bytes(self.state.model.parameters())
+            size = checkpoint_bytes(self.state.model)
             return os.access(self.plan.call, os.W_OK) and shutil.disk_usage(self.plan.call).free > size
         return False
 

@@ -124,8 +124,10 @@ def commit(
     files = {name: checkpoint_files.describe(folder / name, checkpoint_files.names_in(folder / name)) for name in names}
     save = Save(folder, SaveRecord(step, names[0], files, is_last, is_extra))
     (folder / RECORD).write_text(json_text.dumps(asdict(save.record)))
-    older = (each for each in of_call(save.folder.parent) if each.folder != save.folder and not each.problem())
+    older = [each for each in of_call(save.folder.parent) if each.folder != save.folder and not each.problem()]
     kept = [save.folder, *(each.folder for each in older)][:KEPT_SAVES]
+    if is_extra:  # The newest of the script's own checkpoints stays usable. Its save holds only the ranks' parts.
+        kept += [each.folder for each in older if os.path.isabs(each.record.checkpoint)][:1]
     _, token, number = folder.name.split("-")
     for other in calls_in(folder.parent):
         _, other_token, other_number = other.name.split("-")

@@ -34,12 +34,14 @@ def room(folders: Iterable[str], may_use_disk: bool, volume: Path) -> Room:
     return Room(sys.maxsize if memory is None else memory, free_volume, sorted(staging, key=lambda each: not each[2]))
 
 
-def write_durably(write: Callable[[str], object], file: Path) -> None:
-    """Have a function write a file, and wait until the storage has it."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    write(str(file))
-    with file.open("rb") as written:
-        os.fsync(written.fileno())
+def write_durably(write: Callable[[str], object], file: Path, canceled: threading.Event) -> None:
+    """Have a function write a file, and wait until the storage has it. Once it is canceled, neither begins."""
+    if not canceled.is_set():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        write(str(file))
+    if not canceled.is_set():
+        with file.open("rb") as written:
+            os.fsync(written.fileno())
 
 
 def move(staged: Path, target: Path, canceled: threading.Event) -> None:

@@ -117,6 +117,10 @@ def run_rank(job, rank, port, incident, settings):
         os.environ.update(settings.to_environment())
         if script.has("slow volume"):
             os.fsync = lambda _: time.sleep(0.1)
+        if script.has("full staging") and rank == 0:
+            save = torch.save
+            torch.save = lambda state, path: save(state, open("/dev/full", "wb", 0) if "staged" in str(path) else path)
+            deferred_files.LEAST_BYTES = 1 << 40
         if script.has("failing volume"):
             os.fsync = lambda _: open("/dev/full", "wb", buffering=0).write(b".")
         name, adapter = ADAPTERS[job["framework"]]

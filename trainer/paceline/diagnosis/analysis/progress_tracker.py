@@ -174,7 +174,7 @@ class ProgressTracker:
             SavedWeights(
                 found.first_step + each.step, each.weights, each.next_batch, *self._next_steps.get(each.step, ())
             )
-            for each in self._saves()
+            for each in self._stored_saves()
         ]
         return AttemptProgress(
             id=start.id if start else "",

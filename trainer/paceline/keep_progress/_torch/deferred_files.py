@@ -87,11 +87,18 @@ class DeferredFiles:
     def _next_buffer(self, like: torch.Tensor) -> torch.Tensor:
         index = self._used
         self._used += 1
-        if [(each.shape, each.dtype) for each in self._buffers[index : index + 1]] != [(like.shape, like.dtype)]:
+        # A fused optimizer needs its state in the memory format of the weights, such as channels_last.
+        wanted = torch.empty_like(like, device="meta", dtype=like.dtype)
+        if [_layout(each) for each in self._buffers[index : index + 1]] != [_layout(wanted)]:
             began = time.monotonic()
-            self._buffers[index : index + 1] = [devices.host_buffer(like.shape, like.dtype, like.device).zero_()]
+            flat = devices.host_buffer(like.numel(), like.dtype, like.device).zero_()
+            self._buffers[index : index + 1] = [flat.as_strided(wanted.shape, wanted.stride())]
             self.allocating_seconds += time.monotonic() - began
         return self._buffers[index]
+
+
+def _layout(tensor: torch.Tensor) -> object:
+    return tensor.shape, tensor.dtype, tensor.stride()
 
 
 def _plain_bytes(value: Any, depth: int) -> int | None:

@@ -17,11 +17,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import torch
+
 from paceline.base._torch import compat
 from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.keep_progress import fingerprints
 from paceline.keep_progress._torch.deferred_files import Writer
-from paceline.keep_progress._torch.replaced import replaced, wrapped
+from paceline.keep_progress._torch.replaced import raising_at_end, replaced, wrapped
 from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
 from paceline.keep_progress.kept_state import TrainedObjects
@@ -120,18 +122,11 @@ class KeptFit:
 
     def write_checkpoint(self, folder: Path) -> Path:
         """Have Lightning save into a folder, and return its checkpoint."""
-        errors = []
-
-        def write(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-            try:
-                original(*arguments, **keywords)
-            except Exception as error:  # The other ranks wait in the barrier that follows.
-                errors.append(error)
-
-        with wrapped(self._trainer.strategy, save_checkpoint=write):
+        plugin = self._trainer.strategy.checkpoint_io
+        # Lightning's own plugin would pass the whole file through the memory and the temporary folder.
+        direct = {"save_checkpoint": lambda state, path, **_: torch.save(state, path)} if self.writers() else {}
+        with replaced(plugin, **direct), raising_at_end((self._trainer.strategy, "save_checkpoint")):
             self._save_checkpoint(str(folder / "checkpoint.ckpt"), weights_only=False)
-        if errors:
-            raise errors[0]
         return folder / "checkpoint.ckpt"
 
     def loop_state(self) -> dict[str, Any]:
@@ -153,9 +148,9 @@ class KeptFit:
         }
 
     def writers(self) -> list[Writer]:
-        """Return the function of Lightning's own plugin for files. Another plugin may call collectives."""
+        """Return the function that writes the checkpoint, unless the script has a plugin of its own for that."""
         plugin = self._trainer.strategy.checkpoint_io
-        return [(plugin, "save_checkpoint")] if type(plugin) is self._package.plugins.TorchCheckpointIO else []
+        return [(torch, "save")] if type(plugin) is self._package.plugins.TorchCheckpointIO else []
 
     def loaded_names(self, *_: object) -> None:
         """Return None, because Lightning loads all weights."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,25 @@ def wrapped(owner: object, **wrappers: Callable[..., Any]) -> AbstractContextMan
     """Wrap those of these methods that an object has, within the block. A wrapper's first argument is the original."""
     present = {name: each for name, each in wrappers.items() if hasattr(owner, name)}
     return replaced(owner, **{name: _Wrapper(each, getattr(owner, name)) for name, each in present.items()})
+
+
+@contextmanager
+def raising_at_end(*functions: tuple[object, str]) -> Iterator[None]:
+    """Raise the first error of these functions only after the block, whose later collectives other ranks wait in."""
+    errors = []
+
+    def call(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        try:
+            original(*arguments, **keywords)
+        except Exception as error:
+            errors.append(error)
+
+    with ExitStack() as stack:
+        for owner, name in functions:
+            stack.enter_context(wrapped(owner, **{name: call}))
+        yield
+    if errors:
+        raise errors[0]
 
 
 class _Wrapper(partial):  # type: ignore[type-arg]

@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 from paceline.base._torch import compat
 from paceline.keep_progress import generators, identity
 from paceline.keep_progress._torch.deferred_files import DeferredFile, Writer
-from paceline.keep_progress._torch.replaced import do_nothing, replaced, wrapped
+from paceline.keep_progress._torch.replaced import do_nothing, raising_at_end, replaced, wrapped
 from paceline.keep_progress.data_position import RECENT
 from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
@@ -155,7 +155,8 @@ class KeptTrainer:
         state = copy.copy(trainer.state)
         state.best_global_step = None
         with replaced(trainer.args, **settings), replaced(trainer, state=state, current_flos=trainer.current_flos):
-            self._save_checkpoint(trainer.model_wrapped, None)
+            save = raising_at_end((trainer, "_save"), (torch, "save"))(self._save_checkpoint)
+            save(trainer.model_wrapped, None)
         self._rotations = rotations
         return folder / f"checkpoint-{trainer.state.global_step}"
 
