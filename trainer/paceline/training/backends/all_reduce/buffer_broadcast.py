@@ -92,8 +92,10 @@ class Buffers:
                 packed.unpack()
             self._mark_completed()
         self._arriving.clear()
-        if self._large and self.exchanges > self._reached:
+        if self._watchers and self.exchanges > self._reached:
             self._send_changed()
+        elif self._large and self.exchanges > self._reached:
+            self._send_large()
 
     @property
     def _is_source(self) -> bool:
@@ -273,24 +275,40 @@ class Buffers:
         self._large_changed = self._large_changed or bool(changed.any())
         self._changed = self._group.allreduce([changed]), changed
 
+    def _send_large(self) -> None:
+        """Broadcast all large buffers on a device, in place where possible, so that they need no further memory."""
+        self._large_changed = True
+        for slot in self._large:
+            tensor = slot.tensor()
+            if tensor is not None and tensor.is_contiguous() and tensor.device.type == self._device.type:
+                try:
+                    self._group.broadcast(tensor.detach().view(-1).view(torch.uint8), 0).wait()
+                except RuntimeError as error:
+                    self._group.recover(error)
+            else:
+                self._send_packed([slot])
+
+    def _send_packed(self, slots: Sequence[BufferSlot]) -> None:
+        packed = _Packed(slots, self._device)
+        self._send(packed)
+        self._wait()
+        self._arriving.clear()
+        if not self._sent:
+            packed.unpack()
+
     def _send_changed(self) -> None:
         """Broadcast the large buffers that have changed, and wait for them."""
         indices = [index for index, count in enumerate(self._read_counts()) if count]
         if not indices:
             return
         self._large_changed = True
-        packed = _Packed([self._large[index] for index in indices], self._device)
-        self._send(packed)
-        self._wait()
-        self._arriving.clear()
-        if not self._sent:
-            packed.unpack()
-        for index in indices if self._watchers else ():
+        self._send_packed([self._large[index] for index in indices])
+        for index in indices:
             self._watchers[index].reset()
 
     def _read_counts(self) -> list[int]:
         if self._changed is None:
-            return [] if self._watchers else [1] * len(self._large)
+            return []
         work, counts = self._changed
         try:
             work.wait()
