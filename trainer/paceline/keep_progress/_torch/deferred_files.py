@@ -61,10 +61,10 @@ class DeferredFiles:
         del self._buffers[self._used :]
 
     def _write(self, folder: Path, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        state, path, *rest = (*arguments, None, None)[: max(2, len(arguments))]
-        is_ours = isinstance(path, (str, os.PathLike)) and Path(path).is_relative_to(folder)
-        size = _plain_bytes(state, MAX_DEPTH) if is_ours else None
-        if size is None or size < LEAST_BYTES:
+        if len(arguments) < 2 or not isinstance(arguments[1], (str, os.PathLike)):
+            return original(*arguments, **keywords)
+        state, path, *rest = arguments
+        if not Path(path).is_relative_to(folder) or (_plain_bytes(state, MAX_DEPTH) or 0) < LEAST_BYTES:
             return original(*arguments, **keywords)
         state = self._copied(state, {})
         name = Path(path).relative_to(folder)
