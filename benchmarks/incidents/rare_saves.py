@@ -1,10 +1,11 @@
 """The loss of a Trainer job that saves 500 MB every 500 steps of 0.5 s, and the cost of Paceline's extra saves.
 
-On the cluster of `make cluster`, after `tests/cluster/cluster rivals`. Its seven jobs run side by side for about
-25 minutes, and need 14 GB of memory. Each incident hits rank 1 at four steps, spread evenly between two saves.
+On the cluster of `make cluster`, after `tests/cluster/cluster rivals`. It takes an hour, and needs 10 GB of memory.
+Each incident hits rank 1 at four steps, spread evenly between two saves.
 """
 
 import statistics
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -17,19 +18,14 @@ from benchmarks.incidents.systems import IN_PLACE, LARGE, PACELINE, RECREATE, Wo
 from benchmarks.incidents.trials import CRASH, HANG, POWER_LOSS, Loss
 from tests.cluster.conftest import IMAGE
 
-SHARED_NODES = ("node21", "node22")
+SHARING = replace(LARGE, nodes=("node21", "node22"))
 # A job that loses a node needs nodes of its own.
-JOBS = {
-    (CRASH, PACELINE): replace(LARGE, nodes=SHARED_NODES),
-    (CRASH, IN_PLACE): replace(LARGE, nodes=SHARED_NODES),
-    (HANG, PACELINE): replace(LARGE, nodes=SHARED_NODES),
-    (HANG, IN_PLACE): replace(LARGE, nodes=SHARED_NODES),
-    (POWER_LOSS, PACELINE): replace(LARGE, nodes=("node23", "node24", "node25")),
-    (POWER_LOSS, RECREATE): replace(LARGE, nodes=("node26", "node27", "node28")),
-}
-CONTROL = replace(LARGE, nodes=SHARED_NODES, extra_save_seconds=0)
+WORKLOADS = {CRASH: SHARING, HANG: SHARING, POWER_LOSS: replace(LARGE, nodes=("node23", "node24", "node25"))}
+JOBSETS = {CRASH: IN_PLACE, HANG: IN_PLACE, POWER_LOSS: RECREATE}
+CONTROL = replace(SHARING, extra_save_seconds=0)
 TARGETS = {CRASH: 0.33, HANG: 0.4, POWER_LOSS: 0.33}
 WARM_UP_STEPS = 5
+STAGGER_SECONDS = 40  # Between the starts of JobSet's jobs, so that they do not restart at the same time.
 
 
 class Outcome(NamedTuple):
@@ -44,6 +40,8 @@ def _run(system: str, workload: Workload, incident: str | None) -> Outcome:
     with incidents.namespace() as trainings, trials.running(system, workload, trainings, False) as job:
         steps, saves = job.undisturbed(workload.save_steps + WARM_UP_STEPS)
         gaps = {before.number: after.time - before.time for before, after in pairwise(steps[WARM_UP_STEPS:])}
+        print(f"{system}: {sum(gaps.values()):.1f} s, with saves at the steps {sorted(saves)}", flush=True)
+        print("The longest steps:", {step: round(gaps[step], 2) for step in sorted(gaps, key=gaps.__getitem__)[-12:]})
         losses = []
         for offset in workload.fault_steps if incident else ():
             losses.append(job.suffer(incident, offset))
@@ -53,19 +51,27 @@ def _run(system: str, workload: Workload, incident: str | None) -> Outcome:
         return Outcome(losses, gaps, saves - {workload.save_steps})
 
 
+def _run_jobsets() -> dict[str, Outcome]:
+    """Run JobSet's jobs side by side, because they mostly repeat steps that sleep."""
+    started = {}
+    with ThreadPoolExecutor(len(JOBSETS)) as pool:
+        for incident, system in JOBSETS.items():
+            started[incident] = pool.submit(_run, system, WORKLOADS[incident], incident)
+            time.sleep(STAGGER_SECONDS)
+    return {incident: each.result() for incident, each in started.items()}
+
+
 def rows() -> Iterator[str]:
     """Yield the tables, one line at a time."""
-    nodes = sorted({node for each in JOBS.values() for node in each.nodes})
-    with incidents.cluster(nodes, IMAGE), ThreadPoolExecutor(len(JOBS) + 1) as pool:
-        started = {key: pool.submit(_run, key[1], workload, key[0]) for key, workload in JOBS.items()}
-        control = pool.submit(_run, PACELINE, CONTROL, None).result()
-        outcomes = {key: each.result() for key, each in started.items()}
+    with incidents.cluster(sorted({node for each in WORKLOADS.values() for node in each.nodes}), IMAGE):
+        # These run one at a time, because Paceline saves less often on a machine that other jobs slow down.
+        ours = {incident: _run(PACELINE, workload, incident) for incident, workload in WORKLOADS.items()}
+        control = _run(PACELINE, CONTROL, None)
+        theirs = _run_jobsets()
     yield "| Incident | Paceline, mean (s) | Each (s) | JobSet, mean (s) | Each (s) | Ratio | Target |"
     yield "|---" * 7 + "|"
     for incident, target in TARGETS.items():
-        own, other = (
-            [loss and loss.total for loss in each.losses] for key, each in outcomes.items() if key[0] == incident
-        )
+        own, other = ([loss and loss.total for loss in each[incident].losses] for each in (ours, theirs))
         cells = [
             f"{_mean(each):.1f} | {', '.join(f'{loss:.0f}' if loss else 'failed' for loss in each)}"
             for each in (own, other)
@@ -74,13 +80,12 @@ def rows() -> Iterator[str]:
     yield ""
     yield "| Paceline's job | Extra saves | Mean pause (s) | Own save (s) | Ratio (target 0.15) | Time, of the control's (target 1.01) |"
     yield "|---" * 6 + "|"
-    for (incident, system), each in outcomes.items():
-        if system == PACELINE:
-            usual = statistics.median(each.gaps.values())
-            pause = _mean([each.gaps[step] - usual for step in each.extra_saves & each.gaps.keys()])
-            own_save = each.gaps[LARGE.save_steps] - usual
-            time = sum(each.gaps.values()) / sum(control.gaps.values())
-            yield f"| {incident} | {len(each.extra_saves)} | {pause:.2f} | {own_save:.2f} | {pause / own_save:.2f} | {time:.3f} |"
+    for incident, each in ours.items():
+        usual = statistics.median(each.gaps.values())
+        pause = _mean([each.gaps[step] - usual for step in each.extra_saves & each.gaps.keys()])
+        own_save = each.gaps[LARGE.save_steps] - usual
+        whole = sum(each.gaps.values()) / sum(control.gaps.values())
+        yield f"| {incident} | {len(each.extra_saves)} | {pause:.2f} | {own_save:.2f} | {pause / own_save:.2f} | {whole:.3f} |"
 
 
 def _mean(values: Sequence[float | None]) -> float:
