@@ -9,6 +9,7 @@ import os
 import signal
 import statistics
 import subprocess
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -58,6 +59,9 @@ def _jobset_controller(folder: Path) -> Iterator[None]:
 @contextmanager
 def cluster(nodes: Sequence[str], image: str) -> Iterator[None]:
     """Add the nodes, with an image, and JobSet to the cluster."""
+    # Pods cannot write bytecode into the packages of .venv, whereas an image has it.
+    imports = "import sys; sys.dont_write_bytecode = False; from transformers import GPT2LMHeadModel, Trainer"
+    subprocess.run([sys.executable, "-c", imports], check=True)
     with tempfile.TemporaryDirectory() as name, API.running(), _jobset_controller(Path(name)):
         if image == systems.IMAGE:
             Path(name, "Dockerfile").write_text(WITH_COMPILER)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import median
+from statistics import median_low
 from typing import NamedTuple
 
 from paceline_core.diagnosis.script_progress import LEAST_SECONDS, TIME_SHARE
@@ -39,10 +39,13 @@ class Room(NamedTuple):
 
 
 def interval(costs: Sequence[SaveCost], size: float, is_staged: bool) -> float:
-    """Return the seconds between two saves. Without `costs`, they are estimated from a rank's `size` in bytes."""
+    """Return the seconds between two saves.
+
+    An estimate from a rank's `size` in bytes counts as the earliest cost, because the first save includes a warm-up.
+    """
     estimate = SaveCost(size / (STAGING_RATE if is_staged else STORAGE_RATE), 0.0)
-    recent = costs[-RECENT_SAVES:] or [estimate]
-    lost = median(each.lost for each in recent)
+    recent = [estimate, *costs][-RECENT_SAVES:]
+    lost = median_low(each.lost for each in recent)
     return max(LEAST_SECONDS, lost / TIME_SHARE, recent[-1].stored / STORAGE_SHARE)
 
 
