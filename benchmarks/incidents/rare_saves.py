@@ -35,12 +35,18 @@ class Outcome(NamedTuple):
     gaps: dict[int, float]  # By the step before.
     extra_saves: set[int]
 
+    def mean_loss(self) -> tuple[float, float]:
+        """Return the mean seconds until the first step, and those of the repeated steps."""
+        losses = self.losses
+        return _mean([each and each.until_step for each in losses]), _mean([each and each.repeated for each in losses])
+
 
 def _run(system: str, workload: Workload, incident: str | None) -> Outcome:
     with incidents.namespace() as trainings, trials.running(system, workload, trainings, False) as job:
         steps, saves = job.undisturbed(workload.save_steps + WARM_UP_STEPS)
         gaps = {before.number: after.time - before.time for before, after in pairwise(steps[WARM_UP_STEPS:])}
-        print(f"{system}: {sum(gaps.values()):.1f} s, with saves at the steps {sorted(saves)}", flush=True)
+        whole, usual = sum(gaps.values()), statistics.median(gaps.values())
+        print(f"{system}: {whole:.1f} s, a median step of {usual:.4f} s, and saves at the steps {sorted(saves)}")
         print("The longest steps:", {step: round(gaps[step], 2) for step in sorted(gaps, key=gaps.__getitem__)[-12:]})
         losses = []
         for offset in workload.fault_steps if incident else ():
@@ -68,24 +74,27 @@ def rows() -> Iterator[str]:
         ours = {incident: _run(PACELINE, workload, incident) for incident, workload in WORKLOADS.items()}
         control = _run(PACELINE, CONTROL, None)
         theirs = _run_jobsets()
-    yield "| Incident | Paceline, mean (s) | Each (s) | JobSet, mean (s) | Each (s) | Ratio | Target |"
+    yield "| Incident | System | Until the first step (s) | Repeated steps (s) | Sum (s) | Of JobSet's | Target |"
     yield "|---" * 7 + "|"
     for incident, target in TARGETS.items():
-        own, other = ([loss and loss.total for loss in each[incident].losses] for each in (ours, theirs))
-        cells = [
-            f"{_mean(each):.1f} | {', '.join(f'{loss:.0f}' if loss else 'failed' for loss in each)}"
-            for each in (own, other)
-        ]
-        yield f"| {incident} | {' | '.join(cells)} | {_mean(own) / _mean(other):.2f} | {target} |"
+        ratio = sum(ours[incident].mean_loss()) / sum(theirs[incident].mean_loss())
+        for system, each, last in ((PACELINE, ours, f"{ratio:.2f} | {target}"), (JOBSETS[incident], theirs, "|")):
+            until_step, repeated = each[incident].mean_loss()
+            yield f"| {incident} | {system} | {until_step:.1f} | {repeated:.1f} | {until_step + repeated:.1f} | {last} |"
     yield ""
-    yield "| Paceline's job | Extra saves | Mean pause (s) | Own save (s) | Ratio (target 0.15) | Time, of the control's (target 1.01) |"
-    yield "|---" * 6 + "|"
+    yield (
+        "| Paceline's job | Extra saves | Mean pause (s) | Own save (s) | Ratio (target 0.15) "
+        "| Time, of the control's (target 1.01) | The same, in median steps |"
+    )
+    yield "|---" * 7 + "|"
     for incident, each in ours.items():
         usual = statistics.median(each.gaps.values())
         pause = _mean([each.gaps[step] - usual for step in each.extra_saves & each.gaps.keys()])
         own_save = each.gaps[LARGE.save_steps] - usual
         whole = sum(each.gaps.values()) / sum(control.gaps.values())
-        yield f"| {incident} | {len(each.extra_saves)} | {pause:.2f} | {own_save:.2f} | {pause / own_save:.2f} | {whole:.3f} |"
+        in_steps = whole * statistics.median(control.gaps.values()) / usual  # The machine's speed drifts.
+        pauses = f"{len(each.extra_saves)} | {pause:.2f} | {own_save:.2f} | {pause / own_save:.2f}"
+        yield f"| {incident} | {pauses} | {whole:.3f} | {in_steps:.3f} |"
 
 
 def _mean(values: Sequence[float | None]) -> float:
