@@ -129,21 +129,40 @@ class _CpuDefault(MetaPathFinder):
         self._may_distribute = may_distribute
         self._has_set = False
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
-        del path, target
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name == "accelerate.state" and USE_CPU not in os.environ and self._applies():
             accelerator = getattr(importlib.import_module(TORCH), "accelerator", None)  # It is new in torch 2.6.
             if accelerator and (not accelerator.device_count() or accelerator.current_accelerator().type == "mps"):
                 os.environ[USE_CPU] = "true"
                 self._has_set = True
+                return _Finder({name: _allowing_deepspeed}).find_spec(name, path, target)
         elif name == "paceline" and self._may_distribute and self._has_set and not _joining:
             self._has_set = False
             os.environ.pop(USE_CPU, None)
+        return None
 
     def _applies(self) -> bool:
         if self._may_distribute:
             return "paceline" not in sys.modules
         return "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"  # A launcher has started it.
+
+
+def _allowing_deepspeed(run: Run) -> Run:
+    """Wrap the import of `accelerate.state`, which ignores a script's DeepSpeed while ACCELERATE_USE_CPU is set."""
+
+    def exec_module(module: ModuleType) -> None:
+        run(module)
+        original_init = module.AcceleratorState.__init__
+
+        @wraps(original_init)
+        def init(*arguments: Any, **keywords: Any) -> None:
+            if os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true":
+                os.environ.pop(USE_CPU, None)
+            original_init(*arguments, **keywords)
+
+        module.AcceleratorState.__init__ = init
+
+    return exec_module
 
 
 def _without_collecting(run: Run) -> Run:
