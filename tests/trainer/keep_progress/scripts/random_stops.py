@@ -65,6 +65,8 @@ class Notes(TrainerCallback):
 def save_slowly(value, path, save=torch.save):
     """Leave half a file for a while, as a large one would."""
     save(value, path)
+    if not isinstance(path, (str, Path)):  # Paceline passes an open file.
+        return
     content = Path(path).read_bytes()
     Path(path).write_bytes(content[: len(content) // 2])
     note("save", int(os.environ["RANK"]))
