@@ -189,7 +189,8 @@ if __name__ == "__main__": list(torch.utils.data.DataLoader(Items(), num_workers
     ("ends", "is_killed"), [("os.kill(os.getpid(), 9)", True), ("raise ValueError('mine')", False)]
 )
 def test_killed_data_loader_counts_as_a_killed_worker(ends: str, is_killed: bool, tmp_path: Path) -> None:
-    command = [sys.executable, "-c", LOADS.format(ends)]
+    (tmp_path / "load.py").write_text(LOADS.format(ends))  # A fork server imports the dataset's class from a file.
+    command = [sys.executable, "load.py"]
     replica = Replica(Start("worker-0", command, {}, tmp_path, tmp_path / "log", tmp_path / "failure", ()), print)
     replica.process.wait(120)
     replica.output.drain(60)

@@ -22,6 +22,7 @@ BYTES_OFFSET = 120  # Those that were acknowledged, followed by those that were 
 LISTEN = 10  # A state, from include/net/tcp_states.h.
 ADDRESS_BYTES = 128
 FIRST_EPHEMERAL_PORT = 32768
+ring_sockets = set[str]()  # The names of those of Paceline's ring. The workers at their far ends are no servers.
 
 
 class Connection(NamedTuple):
@@ -49,6 +50,7 @@ def of_own_work() -> dict[str, Connection]:
         name: each
         for name, each in found.items()
         if each.port not in listening
+        and name not in ring_sockets
         and str(each.peer_port) not in of_job
         and not (each.is_inheritable and each.peer_port >= FIRST_EPHEMERAL_PORT)
     }

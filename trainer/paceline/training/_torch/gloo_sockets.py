@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from paceline.base.transport import tcp_state
+from paceline.diagnosis.stalls import connections
 
 SAMPLE_SECONDS = 0.01  # The sampling interval for up to 16 connections.
 WEIGHT = 0.02  # The weight of the newest sample.
@@ -76,6 +77,7 @@ class SocketQueues:
         for descriptor in descriptors:
             with suppress(OSError):  # It is already closed, which its user will notice.
                 self._sockets = [*self._sockets, socket.socket(fileno=os.dup(descriptor))]
+                connections.ring_sockets.add(os.readlink(f"/proc/self/fd/{descriptor}"))
         self._seconds = SAMPLE_SECONDS * max(1.0, len(self._sockets) / 16)
         if self._sockets and not self._began:
             self._began = True
