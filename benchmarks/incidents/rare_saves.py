@@ -19,8 +19,9 @@ from benchmarks.incidents.trials import CRASH, HANG, POWER_LOSS, Loss
 from tests.cluster.conftest import IMAGE
 
 SHARING = replace(LARGE, nodes=("node21", "node22"))
-# A job that loses a node needs nodes of its own.
-WORKLOADS = {CRASH: SHARING, HANG: SHARING, POWER_LOSS: replace(LARGE, nodes=("node23", "node24", "node25"))}
+# A job that loses a node needs nodes of its own, and a spare one for each that Paceline then avoids.
+LOSING_NODES = replace(LARGE, nodes=tuple(f"node{number}" for number in range(23, 29)))
+WORKLOADS = {CRASH: SHARING, HANG: SHARING, POWER_LOSS: LOSING_NODES}
 JOBSETS = {CRASH: IN_PLACE, HANG: IN_PLACE, POWER_LOSS: RECREATE}
 CONTROL = replace(SHARING, extra_save_seconds=0)
 TARGETS = {CRASH: 0.33, HANG: 0.4, POWER_LOSS: 0.33}
@@ -42,7 +43,7 @@ class Outcome(NamedTuple):
 
 
 def _run(system: str, workload: Workload, incident: str | None) -> Outcome:
-    with incidents.namespace() as trainings, trials.running(system, workload, trainings, False) as job:
+    with incidents.namespace() as trainings, trials.running(system, workload, trainings, incident == POWER_LOSS) as job:
         steps, saves = job.undisturbed(workload.save_steps + WARM_UP_STEPS)
         gaps = {before.number: after.time - before.time for before, after in pairwise(steps[WARM_UP_STEPS:])}
         whole, usual = sum(gaps.values()), statistics.median(gaps.values())
