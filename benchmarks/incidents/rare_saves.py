@@ -19,8 +19,8 @@ from benchmarks.incidents.trials import CRASH, HANG, POWER_LOSS, Loss
 from tests.cluster.conftest import IMAGE
 
 SHARING = replace(LARGE, nodes=("node21", "node22"))
-# A job that loses a node needs nodes of its own, with spare ones.
-LOSING_NODES = replace(LARGE, nodes=tuple(f"node{number}" for number in range(23, 29)))
+# A job that loses a node needs nodes of its own.
+LOSING_NODES = replace(LARGE, nodes=tuple(f"node{number}" for number in range(23, 26)))
 WORKLOADS = {CRASH: SHARING, HANG: SHARING, POWER_LOSS: LOSING_NODES}
 JOBSETS = {CRASH: IN_PLACE, HANG: IN_PLACE, POWER_LOSS: RECREATE}
 CONTROL = replace(SHARING, extra_save_seconds=0)
