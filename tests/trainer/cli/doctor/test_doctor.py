@@ -78,7 +78,7 @@ def test_bad_network_setting_fails_all_reduce_and_keeps_logs(tmp_path: Path) -> 
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)
     findings = rows(done.stdout)
     assert done.returncode == 1
-    assert findings["settings"] == ("ok", "GLOO_SOCKET_IFNAME=missing0")
+    assert findings["settings"] == ("ok", "GLOO_SOCKET_IFNAME=missing0 NCCL_SOCKET_IFNAME=lo")
     assert findings["AllReduce run"][0] == "FAILED"
     assert "missing0" in findings["AllReduce run"][1]
     assert findings["Synchronous"][0] == "ok"
