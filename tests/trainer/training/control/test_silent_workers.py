@@ -122,11 +122,13 @@ def test_coordinator_waits_longer_when_partitioned(
     coordinator.acceptor.close()
 
 
-def test_report_channel_has_a_short_keepalive() -> None:
+def test_report_channel_has_a_short_keepalive(monkeypatch) -> None:
     ours, theirs = socket.create_server(("127.0.0.1", 0)), socket.socket()
     theirs.connect(ours.getsockname())
     channel = Channel(ours.accept()[0], bytes(16), "worker-0", 10)
-    channel.notice_soon()
+    with monkeypatch.context() as patch:
+        patch.delattr(socket, "TCP_USER_TIMEOUT", raising=False)  # As in some of conda's builds of Python.
+        channel.notice_soon()
     idle, interval, probes = SOON
     assert channel.connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == interval
     if sys.platform == "linux":

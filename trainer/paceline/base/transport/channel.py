@@ -82,7 +82,7 @@ class Channel:
         _keep_alive(self.connection, idle, interval, probes)
         if sys.platform == "linux":
             milliseconds = 1000 * (idle + interval * probes)
-            self.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+            self.connection.setsockopt(socket.IPPROTO_TCP, tcp_state.TCP_USER_TIMEOUT, milliseconds)
 
     def bind(self, frames: frozenset[FrameKind], hello: Header, peer: str) -> None:
         """Accept only these frame kinds from now on, and only from the sender of `hello`, whose name is `peer`."""

@@ -16,6 +16,7 @@ LAST_ACK_OFFSET = 56
 ESTABLISHED = 1
 LISTEN = 10
 SO_MAX_PACING_RATE = 47
+TCP_USER_TIMEOUT = 18  # Some of conda's builds of Python lack this constant.
 KNOWN = sys.platform == "linux"
 
 

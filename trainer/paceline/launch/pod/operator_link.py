@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.base.transport import listening, silent_peers
+from paceline.base.transport import listening, silent_peers, tcp_state
 from paceline.launch.processes.signals import start_without_signals
 from paceline_core.lifecycle import in_place, signatures
 from paceline_core.lifecycle.in_place import Exit, Order, OrderAction, ProbeResult, RecordState, Report
@@ -314,7 +314,7 @@ def _accepted(listener: socket.socket) -> socket.socket:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sys.platform == "linux":
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_MILLISECONDS // 1000)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_MILLISECONDS)
+        connection.setsockopt(socket.IPPROTO_TCP, tcp_state.TCP_USER_TIMEOUT, SILENT_MILLISECONDS)
     return connection
 
 
