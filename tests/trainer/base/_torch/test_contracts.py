@@ -23,7 +23,7 @@ from paceline.base._torch import (
     recorded_groups,
     tensors,
 )
-from paceline.diagnosis._torch import collective_waits, flight_recorder, known_frames, thread_stacks
+from paceline.diagnosis._torch import collective_calls, collective_waits, flight_recorder, known_frames, thread_stacks
 from paceline.training._torch import grad_scaler
 from paceline.training._torch.tensor_watcher import TensorWatcher
 from paceline_core import versions
@@ -83,7 +83,8 @@ def test_groups_on_a_device_are_counted_and_hooked(monkeypatch):
     try:
         group = dist.new_group([0])
         calls = []
-        collective_waits.observe_synchronous(lambda: not calls.append("begin"), lambda: calls.append("end"))
+        monkeypatch.setattr(collective_calls.observers(), "begin", lambda: not calls.append("begin"))
+        monkeypatch.setattr(collective_calls.observers(), "end", lambda: calls.append("end"))
         before = flight_recorder.read().issued
         dist.all_reduce(torch.ones(1), group=group)
         dist.all_reduce(torch.ones(1), group=group, async_op=True).wait()

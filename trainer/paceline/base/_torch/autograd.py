@@ -14,6 +14,7 @@ CURRENT_NODE = "torch._C:_current_autograd_node"
 GRAPH_TASK = "torch._C:_current_graph_task_id"
 WILL_EXECUTE = "torch._C:_will_engine_execute_node"
 COMPILED = "torch._dynamo.compiled_autograd:compiled_autograd_enabled"
+COMPILED_MODULE, COMPILED_FLAG = COMPILED.split(":")
 FEATURE = "all-reduce"  # A script that clips gradients after backward() relies on their being averaged by then.
 
 
@@ -27,19 +28,27 @@ def after_backward(callback: Callable[[], None]) -> None:
     compat.required(QUEUE_CALLBACK, FEATURE)(callback)
 
 
-def when_computed(roots: Sequence[Any], callback: Callable[[], None]) -> None:
-    """Call `callback` at the end of the next backward pass from these tensors, unless that pass is compiled."""
-    node = next(filter(None, (getattr(root, "grad_fn", None) for root in roots)), None)
-    module, _, flag = COMPILED.partition(":")
-    flags = sys.modules.get(module)
-    if node is None or (flags and compat.attribute(flags, flag, "compiled backward passes are not recognized", False)):
-        return
+class ComputedHook:
+    """A caller of `callback` at the end of each backward pass that is announced to it, unless that pass is compiled."""
 
-    def started(_: Any) -> None:
-        handle.remove()
-        after_backward(never_compiled(callback))
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = never_compiled(callback)
+        self._prehook = never_compiled(self._started)
+        self._handle: Any = None
 
-    handle = node.register_prehook(never_compiled(started))
+    def expect(self, roots: Sequence[Any]) -> None:
+        """Announce the next backward pass, which starts from these tensors."""
+        flags = sys.modules.get(COMPILED_MODULE)
+        if flags and compat.attribute(flags, COMPILED_FLAG, "compiled backward passes are not recognized", False):
+            return
+        for root in roots:
+            if (node := getattr(root, "grad_fn", None)) is not None:
+                self._handle = node.register_prehook(self._prehook)
+                return
+
+    def _started(self, _: Any) -> None:
+        self._handle.remove()
+        after_backward(self._callback)
 
 
 def current_node() -> Any:

@@ -204,16 +204,16 @@ class Readback:
     """An asynchronous copy of a small tensor to the host.
 
     Reading a device tensor directly waits for all work that is queued at that time. `wait` waits only for the work that
-    was queued before the copy.
+    was queued before the copy. Without `has_event`, the reader itself must have waited for a later event of the stream.
     """
 
-    def __init__(self, tensor: torch.Tensor) -> None:
+    def __init__(self, tensor: torch.Tensor, has_event: bool = True) -> None:
         self._event: Any = None
         tensor = local(tensor)  # A DTensor cannot be copied into a plain tensor.
         if has_streams(tensor.device):
             self._value = host_buffer(tensor.shape, tensor.dtype, tensor.device)
             self._value.copy_(tensor.detach(), non_blocking=True)
-            self._event = record_event(tensor.device)
+            self._event = record_event(tensor.device) if has_event else None
         else:
             self._value = tensor.detach().clone()
 

@@ -20,7 +20,6 @@ from paceline.base._torch.fail_safe import fail_safe
 from paceline.base._torch.module_hooks import outside_compiler, skip_frames
 from paceline.base._torch.process_groups import C10D
 from paceline.base._torch.sharding import COLLECTIVE_COUNT
-from paceline.diagnosis._torch import group_methods
 
 # The blocking functions. FSDP2 and plain collectives use the first. DTensor and other functional collectives
 # use the operator, also in backward passes and compiled graphs; no graph depends on its `_op`.
@@ -38,47 +37,26 @@ UNCOUNTED = "collectives are not counted, and a hang may be explained wrongly"
 
 
 @fail_safe("waits for collectives")
-def observe(begin: Callable[[], bool | None], end: Callable[..., None]) -> None:
-    """Call `begin` before each wait for a collective, and `end` after it if `begin` returned True.
+def observe(begin: Callable[[Any], bool | None], end: Callable[..., None]) -> None:
+    """Call `begin(arguments)` before each wait for a collective, and `end` after it if `begin` returned True.
 
     For DDP's own wait, `end` gets the argument False.
     """
     if (method := compat.optional(SYNC_BUFFERS, "waits for DDP's buffers are not measured")) is not None:
         wrapper: Any = torch.nn.parallel.DistributedDataParallel
-        wrapper._sync_buffers = _observed(method, lambda _: begin(), lambda: end(False))
+        wrapper._sync_buffers = _observed(method, begin, lambda: end(False))
     for name in (*WAITS, *NEWER_WAITS):
         look_up = compat.optional if name in WAITS else compat.recent
         if (method := look_up(name, "waits in FSDP and tensor parallelism are not measured")) is not None:
             owner, _, attribute = name.rpartition(".")
-            setattr(compat.find(owner), attribute, _observed(method, lambda _: begin(), end))
+            setattr(compat.find(owner), attribute, _observed(method, begin, end))
 
 
 @fail_safe("waits of streams")
 def observe_streams(stream_class: Any, begin: Callable[[Any], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin(stream)` before each `wait_event` of a stream, and `end` after it if `begin` returned True."""
+    """Call `begin((stream, ...))` before each `wait_event` of a stream, and `end` after it if `begin` returned True."""
     with suppress(TypeError):  # The class of another vendor may be closed to changes.
-        stream_class.wait_event = _observed(stream_class.wait_event, lambda arguments: begin(arguments[0]), end)
-
-
-@fail_safe("synchronous collectives")
-def observe_synchronous(begin: Callable[[], bool | None], end: Callable[[], None]) -> None:
-    """Call `begin` before each synchronous collective, and `end` after it if `begin` returned True.
-
-    On a device, those run in the current stream, and return nothing to wait for.
-    """
-
-    def before(arguments: tuple[Any, ...]) -> bool | None:
-        return not getattr(arguments[-1], "asyncOp", False) and begin()
-
-    for name in filter(COLLECTIVE.match, dir(dist.ProcessGroup)):
-        setattr(dist.ProcessGroup, name, _observed(group_methods.wrappable(name), before, end))
-
-
-@fail_safe("messages to single peers")
-def observe_messages(called: Callable[[], None]) -> None:
-    """Call `called` after each message to or from a single peer is issued."""
-    for name in ("send", "recv"):
-        setattr(dist.ProcessGroup, name, _observed(group_methods.wrappable(name), lambda _: True, called))
+        stream_class.wait_event = _observed(stream_class.wait_event, begin, end)
 
 
 def _observed(

@@ -17,7 +17,7 @@ import torch
 from paceline.base._torch import compat
 from paceline.base._torch.compat import is_compiling, is_dynamo_compiling
 from paceline.base._torch.fail_safe import fail_safe
-from paceline.base._torch.module_hooks import outside_compiler, skip_frames
+from paceline.base._torch.module_hooks import never_compiled, outside_compiler, skip_frames
 from paceline_core.backports import dataclass
 
 AfterCall = Callable[[Any], object]  # It gets the call's result, or None after an error.
@@ -66,14 +66,18 @@ def observe(name: str, begin: Begin | None, nested: bool = False) -> None:
     """
     if name not in _slots:
         _slots[name] = _Slot()
-        if (original := compat.optional(name, "its calls are not measured")) is not None:
-            owner, attribute = re.split(r"[.:](?=\w+$)", name)
-            observed = _observed(original, _slots[name], nested)
-            setattr(compat.find(owner), attribute, observed)
-            home = sys.modules.get(getattr(original, "__module__", None) or "")
-            if owner == "torch" and getattr(home, attribute, None) is original:  # Or it could not be pickled.
-                setattr(home, attribute, observed)
+        _replace(name, partial(_observed, slot=_slots[name], nested=nested))
     _slots[name].begin = begin
+
+
+def _replace(name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
+    if (original := compat.optional(name, "its calls are not measured")) is not None:
+        owner, attribute = re.split(r"[.:](?=\w+$)", name)
+        observed = wrap(original)
+        setattr(compat.find(owner), attribute, observed)
+        home = sys.modules.get(getattr(original, "__module__", None) or "")
+        if owner == "torch" and getattr(home, attribute, None) is original:  # Or it could not be pickled.
+            setattr(home, attribute, observed)
 
 
 @fail_safe("backward passes")
@@ -139,6 +143,7 @@ def _observed(original: Callable[..., Any], slot: _Slot, nested: bool) -> Callab
     return call
 
 
+@fail_safe("the gradient mode")
 def observe_gradient_mode(changed: Callable[[bool], None]) -> None:
     """Call `changed` with the new mode whenever a thread turns gradients on or off.
 
@@ -146,10 +151,22 @@ def observe_gradient_mode(changed: Callable[[bool], None]) -> None:
     autograd.Function, and in the hooks of saved tensors, which activation checkpointing uses.
     """
 
-    @fail_safe("the gradient mode")
-    def end(before: bool, _: Any) -> None:
-        if torch.is_grad_enabled() != before:
-            changed(not before)
+    def observed(original: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(original)
+        def call(*arguments: Any, **keywords: Any) -> Any:  # A step may make hundreds of these calls.
+            if is_dynamo_compiling is None or is_dynamo_compiling():
+                return original(*arguments, **keywords)
+            before = is_enabled()
+            result = original(*arguments, **keywords)
+            if is_enabled() != before and slot.begin is not None:
+                slot.begin(not before)
+            return result
 
-    for name in GRADIENT_MODES:
-        observe(name, lambda *_: partial(end, torch.is_grad_enabled()), nested=True)
+        skip_frames(call, recursively=False)
+        return call
+
+    is_enabled = torch.is_grad_enabled
+    slot = _slots.setdefault(GRADIENT_MODES[0], _Slot())
+    for name in GRADIENT_MODES if slot.begin is None else ():
+        _replace(name, observed)
+    slot.begin = never_compiled(changed)

@@ -56,6 +56,8 @@ CALLS = {
     "_call_impl": "forward",
     AWAITS_BATCH: "a process of its DataLoader",
 }
+MAX_FILES = 1024
+_other_files: set[str] = set()  # Those that hold neither the user's code nor torch's collectives.
 
 
 def of_all_threads() -> dict[int, list[Frame]]:
@@ -139,13 +141,16 @@ def calling_line_and_collective() -> tuple[str, str]:
     without_file = None
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        code = frame.f_code
-        if code.co_filename == NO_FILE:  # As in `innermost_of_user`, it counts only if no file does.
+        if (file := frame.f_code.co_filename) in _other_files:  # Each step takes this path for most frames.
+            pass
+        elif file == NO_FILE:  # As in `innermost_of_user`, it counts only if no file does.
             without_file = without_file or (_line_name(NO_FILE, frame.f_lineno), collective)
-        elif is_users(code.co_filename):
-            return _line_name(code.co_filename, frame.f_lineno), collective
-        if code.co_filename.endswith(COLLECTIVES[0]):
-            collective = code.co_name
+        elif is_users(file):
+            return _line_name(file, frame.f_lineno), collective
+        elif file.endswith(COLLECTIVES[0]):
+            collective = frame.f_code.co_name
+        elif len(_other_files) < MAX_FILES:
+            _other_files.add(file)
         frame = frame.f_back
     return without_file or ("", collective)
 

@@ -13,7 +13,7 @@ from paceline_core.backports import dataclass
 from paceline_core.diagnosis.evidence import CollectiveCall
 
 if TYPE_CHECKING:
-    from paceline.diagnosis.probe.script_calls import Site
+    from paceline.diagnosis._torch.collective_calls import Site
 
 ROOM = 400  # Bytes.
 MAX_SITES = 1000

@@ -58,12 +58,11 @@ class CollectorPauses:
     def while_idle(self, queued: Step, ran: Step, pauses: Sequence[Pause]) -> Sequence[Pause]:
         """Return the parts of a step's garbage collection pauses during which the device had no work.
 
-        If no device event was recorded for a pause, it counts from when the device reached the phase that the host was
-        in.
+        If no device event was recorded for a pause, it counts from when the device reached the event before it.
         """
         if queued.device is None:
             return pauses
-        stamps = queued.device.stamps
+        stamps = [stamp for stamp in queued.device.stamps if stamp is not None]
         idle = []
         for start, end in _within(queued, pauses):
             index = bisect_right(stamps, start, lo=1, key=lambda stamp: stamp.recorded) - 1

@@ -1,4 +1,4 @@
-"""Time a step on an accelerator, with an event at each change of phase.
+"""Time a step on an accelerator, with events in its stream.
 
 The host's clock shows when work was queued, not when it ran: forward and backward look short, and whatever first needs
 a result looks long. Events show when the device reached each point. They are read later, so nothing waits for them.
@@ -36,7 +36,7 @@ class DeviceTimeline:
     """One device's events. The training thread records them, and other threads read them."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.device = device
         self._last = Stamp(devices.record_event(device, timing=True), time.perf_counter())
         self._waits = deque[tuple[Stamp, Stamp]](maxlen=MAX_WAITS)
         self._converted_until = 0.0
@@ -44,28 +44,28 @@ class DeviceTimeline:
 
     def follow_stream(self) -> None:
         """Use the calling thread's current stream as the training's stream."""
-        self._stream = devices.module(self._device).current_stream(self._device)
+        self._stream = devices.module(self.device).current_stream(self.device)
 
     def is_capturing(self) -> bool:
         """Return True if the calling thread captures a graph."""
-        return devices.is_capturing(self._device)
+        return devices.is_capturing(self.device)
 
     def is_idle(self) -> bool | None:
         """Return whether the training's stream has no queued work, or None if the stream cannot be queried."""
         with suppress(AttributeError, RuntimeError), devices.beside_captures():
             # A query would invalidate a capture of the same stream, and only the default one is never captured.
-            if self._stream == devices.module(self._device).default_stream(self._device):
+            if self._stream == devices.module(self.device).default_stream(self.device):
                 return bool(self._stream.query())
         return None
 
     def allocation_count(self) -> int | None:
         """Return how many tensors have been allocated on the device, or None if that cannot be read."""
-        return devices.allocation_count(self._device)
+        return devices.allocation_count(self.device)
 
     def stamp(self, before: float = 0.0) -> Stamp:
         """Record an event in the device's stream, and return a stamp for the moment `before` seconds before it."""
-        if not devices.is_capturing(self._device):
-            self._last = Stamp(devices.record_event(self._device, timing=True), time.perf_counter())
+        if not devices.is_capturing(self.device):
+            self._last = Stamp(devices.record_event(self.device, timing=True), time.perf_counter())
         return Stamp(self._last.event, self._last.recorded, before)
 
     def add_wait(self, begin: Stamp, end: Stamp) -> None:

@@ -1,4 +1,4 @@
-"""Sample a script's backward graphs: in steps 1, 2, 4, 8 and so on, and after a pass that leaves gradients out."""
+"""Sample a script's backward graphs: in steps 1, 2, 4, 8 and so on, and if a sampled pass leaves gradients out."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ arrived to a `ParameterTable`. Readings are taken:
 
 * of the weights, when DDP wraps a model, and before a parameter's first step;
 * of weights, gradients and updates, in steps 1, 2, 4, 8 and so on, which are the same on all ranks;
-* of the weights' finiteness alone, as often as its cost allows, and when an optimizer is discarded;
+* of the weights' finiteness alone, in sampled steps as often as its cost allows, and when an optimizer is discarded;
 * of weights and gradients, when the script ends.
 """
 
@@ -32,7 +32,7 @@ from paceline.diagnosis.probe.tensor_sizes import Changes, Numbers, Sample, dens
 from paceline_core.diagnosis.evidence import Parameter
 from paceline_core.diagnosis.parameter_table import Moment, ParameterTable, Values
 
-REST_FACTOR = 500  # The pause after a pass for finiteness, in multiples of its cost.
+REST_FACTOR = 1000  # The pause after a pass for finiteness, in multiples of its cost.
 DEVICE_BYTES_A_SECOND = 5e11  # A slow GPU's memory bandwidth, by which a pass is estimated instead of waited for.
 # A script may create an optimizer for each step, so only this many are sampled in a round, or checked for free.
 MAX_OPTIMIZERS = 8

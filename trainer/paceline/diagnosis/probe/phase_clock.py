@@ -5,71 +5,22 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
+import torch
+
 from paceline.diagnosis._torch.code_sites import Site
+from paceline.diagnosis.probe.device_steps import DeviceMarks, DeviceWait, PhaseTime, Waits
 from paceline.diagnosis.probe.device_timeline import DeviceTimeline, Stamp
+from paceline.diagnosis.probe.step_sample import StepSample
 from paceline.diagnosis.records.reported_step import BETWEEN
 from paceline_core.backports import bisect_left, pairwise, zip
 
 MAX_MARKS = 100_000  # In one step. A script may keep calling its model without ever stepping again.
 MAX_DEVICE_WAITS = 10_000  # In one step, which may include a long evaluation. Each holds two events.
-
-
-class DeviceWait(NamedTuple):
-    """An interval in which the training's GPU stream waited for another stream. `mark` is the index of its phase."""
-
-    mark: int
-    begin: Stamp
-    end: Stamp
-    stack: tuple[Site, ...] = ()
-
-    def seconds(self) -> float:
-        """Return the length of the finished wait."""
-        return float(self.begin.event.elapsed_time(self.end.event)) / 1e3
-
-
-class DeviceMarks(NamedTuple):
-    """The GPU events of one step: one at the start of each phase, one at the end, and one at the last gradient."""
-
-    timeline: DeviceTimeline
-    stamps: Sequence[Stamp]
-    ready: Stamp | None
-    waits: Sequence[DeviceWait] = ()
-    reduced_in: int | None = None  # The index of the phase whose waits belong to the gradient latency.
-
-    def is_finished(self) -> bool:
-        """Return True if the device has finished the step."""
-        return all(stamp.event.query() for stamp in self._all())
-
-    def wait(self) -> None:
-        """Wait until the device has finished the step."""
-        for stamp in self._all():
-            stamp.event.synchronize()
-
-    def latency(self) -> float | None:
-        """Return the seconds from the last gradient to the end of the finished step, or None without a gradient."""
-        if self.ready is None:
-            return None
-        waited = 0.0 if self.reduced_in is None else self.waited(self.reduced_in)[self.reduced_in]
-        return max(0.0, float(self.ready.event.elapsed_time(self.stamps[-1].event)) / 1e3 + self.ready.before + waited)
-
-    def waited(self, only: int | None = None) -> dict[int, float]:
-        """Return the seconds that the stream waited in each phase of the finished step, by the phase's index.
-
-        If `only` is given, count only that phase.
-        """
-        seconds = defaultdict[int, float](float)
-        for wait in self.waits:
-            if only in (None, wait.mark):
-                seconds[wait.mark] += wait.seconds()
-        return seconds
-
-    def _all(self) -> list[Stamp]:
-        return [*reversed(self.stamps), *([self.ready] if self.ready else [])]
+ANCHORED = ("wait", "checkpoint")  # The phases that have events at both ends in every step.
 
 
 class Step(NamedTuple):
@@ -82,7 +33,9 @@ class Step(NamedTuple):
     end: float
     device: DeviceMarks | None = None
     # Seconds of the phase `wait`, by the stack that waited. The rest is DDP's or Paceline's own exchange.
-    waits: Mapping[tuple[Site, ...], float] = MappingProxyType({})
+    waits: Waits = MappingProxyType({})
+    is_sampled: bool = True
+    latency: float | None = None  # The gradient latency, once a device has measured it.
 
     @property
     def wall(self) -> float:
@@ -124,24 +77,29 @@ class Step(NamedTuple):
         """Return the step with the times at which the device ran it. The device must have finished it."""
         if self.device is None:
             return self
-        *starts, end = self.device.timeline.host_times(self.device.stamps)
-        waited = self.device.waited()
+        names = [phase for phase, _ in self.marks]
+        on_host = [end - start for start, end in pairwise([*(start for _, start in self.marks), self.end])]
+        start, phases = self.device.read(list(zip(names, on_host, strict=True)), self.is_sampled)
         marks = []
-        for index, ((phase, _), start, stop) in enumerate(zip(self.marks, starts, [*starts[1:], end], strict=True)):
-            marks.append((phase, start))
-            if waited[index] > 0:  # As on the host, a phase's waits become one `wait` at its end.
-                marks.append(("wait", max(start, stop - waited[index])))
         waits = dict(self.waits)
-        for wait in self.device.waits:
-            if wait.stack:
-                waits[wait.stack] = waits.get(wait.stack, 0.0) + wait.seconds()
-        return Step(marks, end, None, waits)
+        for name, phase in zip(names, phases, strict=True):
+            marks.append((name, start))
+            start += phase.seconds
+            if (waited := sum(phase.waits.values())) > 0:  # As on the host, the waits become one `wait` at the end.
+                marks.append(("wait", start - min(waited, phase.seconds)))
+            waits.update({stack: waits.get(stack, 0.0) + seconds for stack, seconds in phase.waits.items() if stack})
+        return Step(marks, start, None, waits, self.is_sampled, self.device.latency(phases))
 
 
 class PhaseClock:
-    """A clock that charges time to the current phase. `other` is the script's own work."""
+    """A clock that charges time to the current phase. `other` is the script's own work.
+
+    The host's clock is read at each change of phase. All that costs more is measured only while `is_sampled` is True.
+    """
 
     def __init__(self) -> None:
+        self.sample = StepSample()
+        self.is_sampled = True
         self.phase = "other"
         self.has_gradients = True  # False while the training thread has turned them off.
         self._returns_to_torch = False
@@ -160,8 +118,11 @@ class PhaseClock:
         # Seconds of the current phase that were spent in collectives. They become one `wait` at its end.
         self.waited = 0.0
         self._timeline: DeviceTimeline | None = None
-        self._stamps: list[Stamp] = []  # One for each mark, on a device.
+        self._stamps: list[Stamp | None] = []  # One for each mark, on a device.
+        self._usual: dict[tuple[str, int], PhaseTime] = {}
+        self._has_forward_stamp = False
         self._device_waits: list[DeviceWait] = []
+        self._wait_count = 0  # On the host.
         self._wait_began: Stamp | None = None
         self._reduced_in: int | None = None
         self._ready: Stamp | None = None
@@ -171,6 +132,11 @@ class PhaseClock:
     def is_on_device(self) -> bool:
         """Return True if the phases are timed on a device."""
         return self._timeline is not None
+
+    @property
+    def device(self) -> torch.device | None:
+        """Return the device on which the phases are timed, if there is one."""
+        return None if self._timeline is None else self._timeline.device
 
     def follow(self, timeline: DeviceTimeline) -> None:
         """Time the phases on a device from now on."""
@@ -247,14 +213,15 @@ class PhaseClock:
         """Record that this much of the current phase was spent in a collective. Other threads' waits are ignored."""
         if self.is_training_thread():
             self.waited += seconds
+            self._wait_count += 1
             if stack:
                 self._waits[stack] = self._waits.get(stack, 0.0) + seconds
 
     def begin_device_wait(self) -> bool:
-        """Mark that the device's stream is about to wait. Return False if that is within another wait."""
+        """Mark that the device's stream is about to wait. Return False if that wait is not timed."""
         if self._timeline is None or self._wait_began is not None or self.phase == "wait":
             return False
-        if len(self._device_waits) >= MAX_DEVICE_WAITS:
+        if not self.is_sampled or len(self._device_waits) >= MAX_DEVICE_WAITS:
             return False
         self._wait_began = self._timeline.stamp()
         return True
@@ -274,13 +241,17 @@ class PhaseClock:
         self.stamp_gradients(before=self.waited)
         self.reduces_in_backward = True
         self._reduced_in = len(self._marks) - 1
-        self.enter("other")
+        self.enter("other", stamp=None if self.waited else self._ready)
 
-    def enter(self, phase: str, at: float | None = None) -> None:
-        """Start a phase, now or at an earlier time.perf_counter value within the current phase."""
+    def enter(self, phase: str, at: float | None = None, stamp: Stamp | None = None) -> None:
+        """Start a phase, now or at an earlier time.perf_counter value within the current phase.
+
+        `stamp` marks that moment on the device, if the caller has one.
+        """
         now = time.perf_counter()
         if len(self._marks) > MAX_MARKS:
             del self._marks[1:-1], self._stamps[1:-1], self._device_waits[:]
+            self._reduced_in = None
         if at is None and self._timeline is None and not self.waited:  # This runs several times in each step.
             self.phase = phase
             self.since = now
@@ -290,7 +261,7 @@ class PhaseClock:
             self._add("wait", max(self.since, now - self.waited), now)
             self.waited = 0.0
             at = None
-        self._add(phase, now if at is None else min(now, max(at, self.since)), now)
+        self._add(phase, now if at is None else min(now, max(at, self.since)), now, stamp)
 
     def enter_after_gradients(self, phase: str) -> None:
         """Start a phase.
@@ -300,21 +271,24 @@ class PhaseClock:
         self.stamp_gradients()
         is_open = self.phase == "backward" and self.last_gradient is not None and not self.waited
         is_stamped = self._ready is not None and self._ready.recorded >= self.since
-        self.enter(phase, at=self.last_gradient if is_open else None)
-        if is_open and self._ready is not None and is_stamped:
-            self._stamps[-1] = self._ready
+        self.enter(phase, self.last_gradient if is_open else None, self._ready if is_open and is_stamped else None)
 
     def end_step(self) -> Step:
         """End the step, and start the next."""
         self.steps += 1
         self.enter("other")
+        if self.is_sampled:
+            self.sample.waits = self._wait_count + len(self._device_waits)
+        self._wait_count = 0
         device = None
-        if self._timeline is not None:
-            device = DeviceMarks(self._timeline, self._stamps, self._ready, self._device_waits, self._reduced_in)
+        if (timeline := self._timeline) is not None:
+            self._stamps[-1] = self._stamps[-1] or timeline.stamp()
+            device = DeviceMarks(timeline, self._stamps, self._ready, self._device_waits, self._reduced_in, self._usual)
             self._device_waits = []
-            self._timeline.follow_stream()
+            self._has_forward_stamp = False
+            timeline.follow_stream()
         self._reduced_in = None
-        step = Step(self._marks[:-1], self.since, device, self._waits)
+        step = Step(self._marks[:-1], self.since, device, self._waits, self.is_sampled)
         self._waits = {}
         self.is_evaluating = False
         self._marks = self._marks[-1:]
@@ -322,11 +296,19 @@ class PhaseClock:
         self._ready = None
         return step
 
-    def _add(self, phase: str, start: float, now: float) -> None:
+    def _add(self, phase: str, start: float, now: float, stamp: Stamp | None = None) -> None:
         if self._timeline is not None:
-            self._stamps.append(self._timeline.stamp(before=now - start))
-            if self.phase == "wait":
-                self._timeline.add_wait(*self._stamps[-2:])
+            is_first_forward = phase == "forward" and not self._has_forward_stamp
+            self._has_forward_stamp |= is_first_forward
+            is_anchor = is_first_forward or start < now or phase in ANCHORED or self.phase in ANCHORED
+            previous = self._stamps[-1]
+            if stamp is None and previous is not None and previous.before and start < previous.recorded:
+                stamp = previous._replace(before=previous.recorded - start)  # Both are marked afterwards.
+            elif stamp is None and (is_anchor or self.is_sampled):
+                stamp = self._timeline.stamp(before=now - start)
+            self._stamps.append(stamp)
+            if self.phase == "wait" and previous is not None and stamp is not None:
+                self._timeline.add_wait(previous, stamp)
         self.phase = phase
         self.since = start
         self._marks.append((phase, start))

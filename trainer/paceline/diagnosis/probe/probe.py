@@ -85,7 +85,7 @@ class Probe:
         losses = StepLosses(clock)
         losses.observe()
         progress = ProgressWatch(losses, loaders.training_pass)
-        evidence = EvidenceSources(ScriptCalls(lambda: progress.steps))
+        evidence = EvidenceSources(ScriptCalls(clock, lambda: progress.steps))
         return cls(
             clock,
             InjectedDelay(None),
@@ -116,7 +116,8 @@ class Probe:
     ) -> Reporter:
         """Create the queue for the steps of a model on `device`, which is emptied every `period` seconds."""
         software.note(device)
-        reports = StepReports(device, (self.sampler, SampleTotals(self.sample_limit)), self.evidence.periods)
+        sampling = self.sampler, SampleTotals(self.sample_limit)
+        reports = StepReports(device, sampling, self.evidence.periods, self.clock.sample)
         memory = MemoryWatch(device)
         return Reporter(
             reports,

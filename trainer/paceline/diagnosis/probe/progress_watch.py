@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -54,6 +55,7 @@ class ProgressWatch:
         self._first_batch: list[StepInputs | None] = []  # It is empty until the model is called.
         self._is_first_step = True
         self._checked_at = 0
+        self._modules = 0  # So many were imported at the latest poll.
         self._has_news = False
         self._keeping: Keeping | None = None
 
@@ -68,8 +70,10 @@ class ProgressWatch:
     @fail_safe("saves")
     def poll_imports(self) -> None:
         """Hook the frameworks and the libraries for saving that the script has imported since the last call."""
-        self._framework.calls.poll()
-        self._saves.calls.poll()
+        if len(sys.modules) != self._modules:
+            self._modules = len(sys.modules)
+            self._framework.calls.poll()
+            self._saves.calls.poll()
 
     def remove(self) -> None:
         """Remove the hooks."""

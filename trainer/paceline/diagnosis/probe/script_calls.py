@@ -1,29 +1,31 @@
-"""Count a script's calls of models, optimizers and collectives by line, and note its last collective."""
+"""Count a script's calls of models, optimizers and collectives by line in sampled steps, and note each collective."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Optional
 
 from paceline.base._torch.fail_safe import fail_safe
 from paceline.diagnosis._torch import collective_calls, thread_stacks
+from paceline.diagnosis._torch.collective_calls import Site
+from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline_core.diagnosis.evidence import CollectiveCall
 
 MAX_CALLS = 200  # Different ones in a step.
+NAME_LENGTH = 80
 DDP_BACKWARD = "DDP's backward pass"
 Counts = dict[tuple[str, str], int]  # By line and call.
-# A step may have hundreds of collectives, and a tuple costs far less than a `CollectiveCall`.
-Site = tuple[str, str, str, Optional[int]]  # The operation, its input's type, the line, and the size of the group.
 Note = Callable[[Site, int, int], object]  # It also gets the call's number, and the steps before it.
 
 
 class ScriptCalls:
     """The calls of one process. `steps` returns the number of steps that it has made."""
 
-    def __init__(self, steps: Callable[[], int]) -> None:
+    def __init__(self, clock: PhaseClock, steps: Callable[[], int]) -> None:
+        self._clock = clock
         self._steps = steps
         self._note: Note = lambda *_: None
         self._counts: Counts = {}
+        self._sampled: Counts = {}  # Those of the latest sampled step.
         self._last: tuple[Site, int, int] | None = None
         self._taken: tuple[Site, int, int] | None = None
         self._is_settled = False  # The taken one has been reported as the last.
@@ -31,31 +33,32 @@ class ScriptCalls:
     def observe(self, note: Note | None) -> None:
         """Start observing the collectives. `note` gets each one before it begins, because it may abort the process."""
         self._note = note or self._note
-        collective_calls.observe(self._collective_called)
+        collective_calls.observers().called = self._collective_called
 
     def remove(self) -> None:
         """Stop observing the collectives."""
-        collective_calls.observe(None)
+        collective_calls.observers().called = None
         self._last = None
 
-    def count(self, call: str) -> str:
-        """Count a call, and return the user's line that makes it."""
-        line = thread_stacks.calling_line()
-        self._count_at(line, call)
-        return line
+    def count(self, owner: object, suffix: str = "") -> None:
+        """Count a call of a model or an optimizer at the user's line that makes it, if this step is sampled."""
+        if self._clock.is_sampled:
+            self._count_at(thread_stacks.calling_line(), type(owner).__name__[:NAME_LENGTH] + suffix)
 
     @fail_safe("the last collective")
     def backward_called(self, exchanges: bool) -> None:
         """Count a backward pass. If DDP `exchanges` gradients in it, it is also the last collective."""
-        line = self.count("backward")
+        if self._clock.is_sampled:
+            self._count_at(thread_stacks.calling_line(), "backward")
         if exchanges:
-            self._set_last(DDP_BACKWARD, "", line, None)
+            self._collective_called((DDP_BACKWARD, "", thread_stacks.calling_line(), None))
 
-    def take_counts(self) -> Counts:
-        """Return the counts since the previous call."""
-        counts = self._counts
-        self._counts = {}
-        return counts
+    def take_counts(self, was_sampled: bool) -> Counts:
+        """Return the counts of the step that has ended. The latest sampled step stands in for an ordinary one."""
+        if was_sampled:
+            self._sampled = self._counts
+            self._counts = {}
+        return self._sampled
 
     @property
     def has_news(self) -> bool:
@@ -77,11 +80,9 @@ class ScriptCalls:
         if len(counts) < MAX_CALLS or (line, call) in counts:
             counts[line, call] = counts.get((line, call), 0) + 1
 
-    def _collective_called(self, operation: str, shape: str, line: str, group_size: int) -> None:
-        self._count_at(line, operation)
-        self._set_last(operation, shape, line, group_size)
-
-    def _set_last(self, operation: str, shape: str, line: str, group_size: int | None) -> None:
-        number = self._last[1] + 1 if self._last else 1
-        self._last = (operation, shape, line, group_size), number, self._steps()
+    def _collective_called(self, site: Site) -> None:
+        operation, _, line, _ = site
+        if self._clock.is_sampled and operation != DDP_BACKWARD:
+            self._count_at(line, operation)
+        self._last = site, self._last[1] + 1 if self._last else 1, self._steps()
         self._note(*self._last)

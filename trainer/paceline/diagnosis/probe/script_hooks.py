@@ -27,7 +27,7 @@ from paceline.diagnosis.probe.optimizer_calls import OptimizerCalls
 from paceline.diagnosis.probe.phase_hooks import PhaseHooks
 from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.script_calls import Note
-from paceline.diagnosis.probe.timed_passes import NAME_LENGTH, TimedPasses, is_trainable
+from paceline.diagnosis.probe.timed_passes import TimedPasses, is_trainable
 from paceline.diagnosis.probe.wait_time import Waiting
 
 BLIND_STEPS = 3  # A blind spot is reported once it has applied to this many steps in a row.
@@ -89,6 +89,7 @@ class ScriptHooks:
         self._is_alone = True
         self._calls = OptimizerCalls(self._is_alone)
         self._counts = False  # The running call of an optimizer ends a step.
+        self._is_sampled = True  # It is measured in detail.
         self._starts_late = False
         self._has_closure = False  # The running call of an optimizer computes its own gradients.
         self._first_module: Callable[[], torch.nn.Module | None] = lambda: None
@@ -198,6 +199,9 @@ class ScriptHooks:
         if self._counts and not autograd.is_in_backward():
             self._clock.follow_thread()
         self._listener.step_begins(optimizer, self._counts)
+        # An optimizer that does not end the steps may be idle in every sampled step.
+        is_usual = self._counts and optimizer in self._probe.evidence.models.optimizers
+        self._is_sampled = self._clock.is_sampled or not is_usual
         if not self._starts_late:
             self._sample_weights(optimizer)
         if not self._has_closure:
@@ -222,8 +226,9 @@ class ScriptHooks:
     def _sample_weights(self, optimizer: Optimizer) -> None:
         is_in_backward = autograd.is_in_backward()
         self._probe.replicas.step_begins(optimizer, is_in_backward)
-        self._probe.evidence.parameters.step_begins(optimizer, self._probe.progress.steps, is_in_backward)
-        self._probe.progress.step_begins(optimizer)
+        if self._is_sampled:
+            self._probe.evidence.parameters.step_begins(optimizer, self._probe.progress.steps, is_in_backward)
+            self._probe.progress.step_begins(optimizer)
 
     @fail_safe("steps")
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -234,9 +239,10 @@ class ScriptHooks:
         self._passes.is_updating = False
         if self._has_closure:
             self._check_gradients(optimizer)
-        self._probe.losses.optimizer_stepped(optimizer)
-        self._probe.evidence.parameters.optimizer_stepped(optimizer)
-        self._probe.evidence.calls.count(f"{type(optimizer).__name__[:NAME_LENGTH]}.step")
+        self._probe.losses.optimizer_stepped(optimizer, self._counts)
+        if self._is_sampled:
+            self._probe.evidence.parameters.optimizer_stepped(optimizer)
+            self._probe.evidence.calls.count(optimizer, ".step")
         if self._counts:
             self._counts = False
             self.waits.step_ended()
@@ -255,7 +261,8 @@ class ScriptHooks:
     def _check_gradients(self, optimizer: Optimizer) -> None:
         if not autograd.is_in_backward():  # There, each parameter may have an optimizer of its own.
             self._probe.gradients.check(optimizer)
-            self._probe.evidence.parameters.gradients_ready(optimizer)
+            if self._is_sampled:
+                self._probe.evidence.parameters.gradients_ready(optimizer)
 
     def _count_step(self, waits: CollectiveWaits) -> None:
         forward_calls.of_process().steps += 1

@@ -30,7 +30,7 @@ PLUMBING = (
     *(f"paceline.{package}._torch" for package in ("base", "diagnosis", "training", "integrations")),
 )
 HOOKS = ("collector_pauses", "module_hooks", "fail_safe")
-COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline.diagnosis._torch.collective_waits")
+COLLECTIVES = ("torch.distributed.distributed_c10d", "paceline.diagnosis._torch.collective_")
 # Other requests await no peer.
 GATHERS = frozenset({"paceline.training.control.collectives.store_client:StoreClient.gather"})
 SHARDING = ("torch.distributed.fsdp", "torch.distributed.tensor", "torch.distributed.pipelining", "deepspeed")

@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from itertools import accumulate, chain, repeat
+from itertools import accumulate
 from typing import NamedTuple
 
 from paceline.base._torch.fail_safe import fail_safe
@@ -38,9 +38,10 @@ from paceline_core.backports import bisect_right
 from paceline_core.diagnosis.script_progress import LOCATION_LENGTH, MAX_SLOW_LINES
 
 MEAN_SECONDS = 0.025
-# A short run needs frequent samples. After this many, they are taken more rarely, because each one interrupts the step.
+# A short run needs frequent samples. After this many, they follow a budget, because each one interrupts the step.
 EARLY_SAMPLES = 2400
-LATER_SECONDS = 0.1
+BUDGET = 0.001  # Of one CPU. It applies from then on, except in the steps that follow a slow one.
+LONGEST_SECONDS = 1.0
 MAX_SAMPLES = 4096  # That wait for the end of their step, which may include hours of evaluation.
 PROMPT_SECONDS = 1e-4  # The interpreter's switch interval just before a sample.
 AIMING_SECONDS = 0.001, 0.005
@@ -114,9 +115,12 @@ class StackSampler:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # They are for the script's threads.
             reader = StackReader(thread)
             intervals = random.Random()  # The global generator is the script's.
-            for mean in chain(repeat(MEAN_SECONDS, EARLY_SAMPLES), repeat(LATER_SECONDS)):
-                if self._is_stopped:
-                    break
+            taken = 0
+            while not self._is_stopped:
+                taken += 1
+                mean = MEAN_SECONDS
+                if taken > EARLY_SAMPLES and not self._clock.sample.dense_steps:
+                    mean = min(max(mean, time.thread_time() / taken / BUDGET), LONGEST_SECONDS)
                 self._sample(reader, intervals.expovariate(1 / mean), intervals.uniform(*AIMING_SECONDS), mean)
         except Exception as error:
             log.warning("stacks are no longer sampled, so findings will name no lines: %r", error)

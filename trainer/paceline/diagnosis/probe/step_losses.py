@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -132,15 +133,19 @@ class StepLosses:
         return self._with_gradient is not None and gradient_of(self._with_gradient) is None
 
     @fail_safe("the loss")
-    def optimizer_stepped(self, optimizer: Optimizer) -> None:
-        """Record an optimizer's step, with its learning rates and the loss summed since the previous step."""
+    def optimizer_stepped(self, optimizer: Optimizer, ends_step: bool = True) -> None:
+        """Record an optimizer's step, with its learning rates and the loss summed since the previous step.
+
+        If it `ends_step`, the values need no events of their own, because they are read after the step's last one.
+        """
+        queued = partial(_queued, awaited=self._clock.device if ends_step else None)
         number = self._numbers.get(optimizer) or self._number(optimizer)
         is_known = not (self._is_unknown or self.is_hidden) and (self._was_scaled or not self.has_half_weights)
         total = self._total if is_known else None
         if number <= MAX_OPTIMIZERS and (total is not None or number not in self._steps):
-            rates = [_queued(group.get("lr")) for each in acting_optimizers(optimizer) for group in each.param_groups]
+            rates = [queued(group.get("lr")) for each in acting_optimizers(optimizer) for group in each.param_groups]
             known = [rate for rate in rates if rate is not None]
-            self._steps[number] = QueuedOptimizerStep(number, _queued(total), known if known == rates else ())
+            self._steps[number] = QueuedOptimizerStep(number, queued(total), known if known == rates else ())
         self._discard()
         self.passes_without_step = 0
         self.skipped_steps = 0
@@ -159,8 +164,9 @@ class StepLosses:
         if loss is None:
             self._is_unknown = True
             return
-        loss = sharding.local(loss).as_subclass(torch.Tensor)
-        factor = sharding.local(factor).detach().as_subclass(torch.Tensor)
+        if type(loss) is not torch.Tensor or type(factor) is not torch.Tensor or factor.requires_grad:
+            loss = sharding.local(loss).as_subclass(torch.Tensor)
+            factor = sharding.local(factor).as_subclass(torch.Tensor)
         value: Any = loss.item() * factor.item() if loss.is_cpu else (loss.float() * factor).reshape(())
         value = value if scale == 1 else value * scale
         self._terms += 1
@@ -227,14 +233,16 @@ def _is_readable(value: Any) -> bool:
     """Return True for a floating-point scalar tensor that is not sharded and can be read without blocking."""
     if not isinstance(value, torch.Tensor) or value.numel() != 1 or not value.is_floating_point():
         return False
-    is_whole = all(placement.is_replicate() for placement in getattr(value, "placements", ()))
+    is_whole = type(value) is torch.Tensor or all(
+        placement.is_replicate() for placement in getattr(value, "placements", ())
+    )
     return is_whole and (value.is_cpu or (devices.has_streams(value.device) and not devices.is_capturing(value.device)))
 
 
-def _queued(value: Any) -> float | Readback | None:
+def _queued(value: Any, awaited: torch.device | None) -> float | Readback | None:
     """Return a scalar as a float, or as a `Readback` if it is on a device. Return None for other values."""
     if isinstance(value, (int, float)):
         return float(value)
     if not _is_readable(value):
         return None
-    return float(value.item()) if value.is_cpu else Readback(value)
+    return float(value.item()) if value.is_cpu else Readback(value, has_event=value.device != awaited)

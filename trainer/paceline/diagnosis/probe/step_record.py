@@ -67,6 +67,7 @@ class StepRecords:
         self, number: int, last: LastStep, latency: float, traffic: tuple[int, int], sending: float, server: float
     ) -> None:
         step = self._clock.end_step()
+        self._clock.is_sampled = self._clock.sample.chooses(number + 1)
         row = StepRow(number, step, last, latency, traffic, sending, self._norm)
         row.inputs = self._phase_hooks.inputs.end_step()
         row.samples, batch_size = self._load.end_step()
@@ -74,7 +75,7 @@ class StepRecords:
         row.server = server
         row.optimizers = self._losses.take()
         row.other_calls = self._count_other_calls()
-        row.calls = self._calls.take_counts()
+        row.calls = self._calls.take_counts(step.is_sampled)
         slept = self._injected_delay.step_ended()
         if step.device is None:
             self._ran(number, slept, step)
@@ -89,7 +90,7 @@ class StepRecords:
         self._phase_hooks.discard_step()
         self._load.end_step()
         self._losses.take()
-        self._calls.take_counts()
+        self._calls.take_counts(self._clock.is_sampled)
 
     def _count_other_calls(self) -> int:
         """Return the number of model calls in this step that are not ordinary training, such as rollouts.

@@ -19,6 +19,7 @@ from paceline.diagnosis.probe.sample_totals import SampleTotals
 from paceline.diagnosis.probe.script_calls import Counts
 from paceline.diagnosis.probe.stack_sampler import StackSampler
 from paceline.diagnosis.probe.step_losses import QueuedOptimizerStep
+from paceline.diagnosis.probe.step_sample import StepSample
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import BETWEEN, ReportedStep
 from paceline_core.backports import dataclass, zip
@@ -76,8 +77,8 @@ class StepRow:
         if (marks := self.step.device) is not None:
             if not marks.is_finished():
                 return False
-            self.latency = marks.latency() or self.latency
             self.step = self.step.as_run()
+            self.latency = self.step.latency or self.latency
             if self.ran is not None:
                 self.ran(self.step)
         self.ended = time.time() - (time.perf_counter() - self.step.end)
@@ -111,9 +112,11 @@ class StepReports:
         device: torch.device,
         sampling: tuple[StackSampler, SampleTotals] | None = None,
         periods: StepPeriods | None = None,
+        sample: StepSample | None = None,
     ) -> None:
         self._sampling = sampling
         self._periods = periods or StepPeriods()
+        self._sample = sample or StepSample()
         self.latest: Sequence[StepRow] = ()  # The steps of the latest report that had any.
         self._pauses = collector_pauses.of_process()
         self._pauses.follow(device)
@@ -123,6 +126,7 @@ class StepReports:
         """Return the report rows of finished steps, and add their sampled stacks to the totals."""
         if rows:
             self.latest = rows[-LATEST_STEPS:]
+            self._sample.adapt([row.step.wall for row in rows])
         pauses = self._pauses.recent()
         warm_up = WARM_UP_STEPS - self._reported
         self._reported += len(rows)

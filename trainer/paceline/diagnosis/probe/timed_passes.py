@@ -20,7 +20,6 @@ from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.wait_time import Waiting
 
 MAX_CALLS = 32  # Of models, that are marked in one forward phase. A script may call a cell for each token.
-NAME_LENGTH = 80
 CACHE_SECONDS = 2.0  # Searching a large frozen model for a trainable parameter takes milliseconds.
 
 
@@ -46,6 +45,8 @@ class TimedPasses:
         self._trainable: dict[tuple[int, type], bool] = {}
         self._cached_at = 0.0
         self._awaits_nested = False
+        self._hook = autograd.ComputedHook(self._computed)
+        self._nested_hook = autograd.ComputedHook(self._nested_computed)
         entry_points.observe(entry_points.MODULE_CALL, self._forward)
         entry_points.observe_backward(self._backward)
 
@@ -57,12 +58,11 @@ class TimedPasses:
         if clock.phase in ("data", "backward"):  # It is a transform, or activations are recomputed.
             return _skip_layers
         self._forward_calls.forward_called(arguments[0])
-        name = type(arguments[0]).__name__[:NAME_LENGTH]
         if not torch.is_grad_enabled():
-            self._evidence.calls.count(f"{name} without gradients")
+            self._evidence.calls.count(arguments[0], " without gradients")
             clock.evaluation_called()
             return _skip_layers
-        self._evidence.calls.count(name)
+        self._evidence.calls.count(arguments[0])
         self._replicas.forward_called(arguments[0])
         self._calls = self._calls + 1 if clock.phase == "forward" else 0
         if self._calls >= MAX_CALLS or not self._is_trainable(arguments[0]):
@@ -92,7 +92,7 @@ class TimedPasses:
         if autograd.is_in_backward():  # With reentrant checkpoints, DDP may wait at the end of an inner pass.
             if not may_wait:
                 return None
-            autograd.when_computed(arguments[0], self._nested_computed)
+            self._nested_hook.expect(arguments[0])
             return self._nested_ended
         if not clock.is_training_thread() or clock.phase == "data":
             return None
@@ -104,7 +104,7 @@ class TimedPasses:
         clock.forward_called()  # A compiled function hides its models.
         clock.enter("backward")
         if may_wait:
-            autograd.when_computed(arguments[0], self._computed)
+            self._hook.expect(arguments[0])
         following = "forward" if resumes_forward else "apply" if self.is_updating else "other"
         return partial(self._backward_ended, following, arguments[0] if accumulates else ())
 
@@ -123,7 +123,7 @@ class TimedPasses:
         if self._clock.phase != following:
             self._clock.enter(following)
         self._losses.backward_ended()
-        if roots:
+        if roots and self._clock.is_sampled:
             self._evidence.graphs.pass_ended(roots, self._progress.steps + 1)
 
     def _nested_computed(self) -> None:

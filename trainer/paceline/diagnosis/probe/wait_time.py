@@ -31,10 +31,6 @@ class Waiting:
         self._enter("wait")
         self.active = True
 
-    def mark(self, is_active: bool) -> None:
-        """Mark the start or end of a wait that stays within the current phase."""
-        self.active = is_active
-
     def end(self) -> None:
         """End the wait. On a GPU, the stream may still be waiting."""
         self.active = False

@@ -20,6 +20,7 @@ WAITS = tuple(
         "training/control/",
         "training/worker/preemption.py",
         "training/_torch/gloo_work.py",
+        "diagnosis/_torch/collective_calls.py",
         "diagnosis/_torch/collective_waits.py",
         "base/transport/",
         "base/_torch/process_groups.py",
