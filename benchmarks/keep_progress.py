@@ -20,11 +20,11 @@ def keeping(_: Path, command: list[str]) -> list[str]:
 
 def rows() -> Iterator[str]:
     """Yield the table, one line at a time."""
-    yield "| step without it | cost in the step | 95% interval | background, of all CPUs |"
+    yield "| step without it | cost in the step | 95% interval | background, of one CPU for each rank |"
     yield "|---|---|---|---|"
-    times, shares = observing.compare(WITH_HANDLER, ("command", "command keeping"), {"command keeping": keeping})
-    cost, low, high = observing.relative_cost(times["command"], times["command keeping"])
+    plain, kept = observing.compare(WITH_HANDLER, ("command", "command keeping"), {"command keeping": keeping}).values()
+    cost, low, high = observing.relative_cost(plain.seconds, kept.seconds)
     yield (
-        f"| {1e3 * statistics.median(times['command']):.0f} ms | {cost:+.2%} | {low:+.2%} to {high:+.2%} "
-        f"| {shares['command keeping'] - shares['command']:+.2%} |"
+        f"| {1e3 * statistics.median(plain.seconds):.0f} ms | {cost:+.2%} | {low:+.2%} to {high:+.2%} "
+        f"| {kept.background - plain.background:+.2%} |"
     )

@@ -1,15 +1,16 @@
-"""Measure the overhead of `paceline observe` and both launchers for DDP and FSDP2 scripts, after their first minute.
+"""Measure what `paceline observe` and both launchers cost DDP, FSDP2 and Trainer scripts, after their first minute.
 
 A shared machine's speed drifts by more than the effect. So the jobs are alive together, and take turns of a few steps.
-Background threads and other processes slow down all jobs alike, so their CPU time is reported separately.
+Background threads and other processes slow down all jobs alike, so their CPU time is measured afterwards, job by job.
 """
 
+import math
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import cycle, islice, permutations
 from multiprocessing.connection import Listener
@@ -21,84 +22,113 @@ from benchmarks.runs import environment, launched
 
 WORKERS = 2
 COMMANDS = ("torchrun", "observe", "command", "run")
-TURNS = 200  # Per job.
-STEPS = 2  # Per turn.
-WARM_UP = 12  # Turns. Paceline compares the workers' batches and weights during the first steps.
-RESIZE_TURNS = 8  # The machine's speed drifts, so the batch size follows it.
+TURNS = 96  # Per job.
+STEPS = 8  # Per turn.
+WARM_UP = 6  # Turns. Paceline samples all of its first steps.
 SETTLE_SECONDS = 65
-STEP_SECONDS = 0.1
-LIMIT = 0.01
+BACKGROUND_SECONDS = 12
+TARGET = 0.005
 Start = Callable[[Path, list[str]], list[str]]  # Wraps torchrun's command in another, given the job's folder.
 WRAPPERS = {
     "DDP": "model = torch.nn.parallel.DistributedDataParallel(model)",
     "FSDP2": """
 from torch.distributed.fsdp import fully_shard
 mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
-for part in (*model, model):
+for part in (*model.model.layers, model):
     fully_shard(part, mesh=mesh)
 """,
+    "Trainer": """
+def train():
+    class Turns(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = next(steps, "end") == "end"
+    options = dict(save_strategy="no", logging_strategy="no", disable_tqdm=True, ddp_find_unused_parameters=False)
+    folder = os.path.dirname(ADDRESS)
+    arguments = transformers.TrainingArguments(folder, 2, max_steps=10**6, use_cpu=True, **options)
+    transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Turns()]).train()
+""",
 }
-# A transformer with 0.8 million parameters. The referee chooses how many sequences a worker takes in a step.
-SCRIPT = """
-import os, sys, threading, time, torch, torch.distributed as dist
-from multiprocessing.connection import Client
-dist.init_process_group("gloo")
+# A Llama with 12 layers and so little arithmetic that the host limits its step, as it often does on a GPU.
+MODEL = """
 torch.manual_seed(0)
-layers = [torch.nn.TransformerEncoderLayer(128, 4, 512, dropout=0.0, batch_first=True) for _ in range(4)]
-model = torch.nn.Sequential(*layers)
-{wrap}
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-torch.manual_seed(dist.get_rank())
-x = torch.randn(256, 32, 128)
+sizes = dict(hidden_size=32, intermediate_size=64, num_hidden_layers=12, num_attention_heads=2, vocab_size=100)
+model = transformers.LlamaForCausalLM(transformers.LlamaConfig(use_cache=False, **sizes))
+"""
+SCRIPT = """
+import os, sys, threading, time, torch, torch.distributed as dist, transformers
+from multiprocessing.connection import Client
+ADDRESS = {address!r}
+dist.init_process_group("gloo")
+{model}
+tokens = torch.randint(100, (10000, 8), generator=torch.Generator().manual_seed(dist.get_rank()))
+rows = [dict(input_ids=row, labels=row) for row in tokens]
 
-# Paceline spaces its checks of the weights by the clock, which also runs during the other jobs' turns.
+def train():
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+    for batch, _ in zip(torch.utils.data.DataLoader(rows, 2), steps):
+        optimizer.zero_grad()
+        model(**batch).loss.backward()
+        optimizer.step()
+
+def take_turns():
+    referee = Client(ADDRESS)
+    referee.send(os.getpid())
+    while count := referee.recv():
+        began = time.perf_counter(), time.thread_time()
+        yield from range(count)
+        spent = (time.perf_counter() - began[0]) / count, (time.thread_time() - began[1]) / count
+        others = [each.ident for each in threading.enumerate() if each.daemon]
+        referee.send((*spent, sum(time.clock_gettime(time.pthread_getcpuclockid(each)) for each in others)))
+
+# Paceline's clock also runs during the other jobs' turns, which are no slow steps of this job.
 if checks := sys.modules.get("paceline.diagnosis.probe.parameter_samples"):
     checks.REST_FACTOR *= {jobs}
-
-referee = Client({address!r})
-referee.send(os.getpid())
-while order := referee.recv():
-    steps, batch = order
-    start = time.perf_counter()
-    for _ in range(steps):
-        optimizer.zero_grad()
-        model(x[:batch]).square().mean().backward()
-        optimizer.step()
-    seconds = (time.perf_counter() - start) / steps
-    others = [each.ident for each in threading.enumerate() if each.daemon]
-    referee.send((seconds, sum(time.clock_gettime(time.pthread_getcpuclockid(each)) for each in others)))
+    sys.modules["paceline.diagnosis.probe.step_sample"].SLOW_BUDGET = 0
+{wrap}
+steps = take_turns()
+train()
 dist.destroy_process_group()
 """
 
 
 def rows() -> Iterator[str]:
     """Yield the table, one line at a time."""
-    yield "| script | command | step under torchrun | cost in the step | 95% interval | background, of all CPUs | limit |"
-    yield "|---|---|---|---|---|---|---|"
+    yield (
+        "| script | command | step under torchrun | longer step | 95% interval | more CPU time in the training thread "
+        "| 95% interval | background, of one CPU for each rank | target |"
+    )
+    yield "|---|---|---|---|---|---|---|---|---|"
     for name, wrap in WRAPPERS.items():
-        times, shares = compare(wrap, COMMANDS)
-        for command in COMMANDS[1:]:
-            cost, low, high = relative_cost(times["torchrun"], times[command])
-            yield (
-                f"| {name} | {command} | {1e3 * statistics.median(times['torchrun']):.0f} ms | {cost:+.2%} "
-                f"| {low:+.2%} to {high:+.2%} | {shares[command] - shares['torchrun']:.2%} | {LIMIT:.0%} |"
-            )
+        jobs = compare(wrap, COMMANDS)
+        plain = jobs.pop("torchrun")
+        for command, job in jobs.items():
+            costs = relative_cost(plain.seconds, job.seconds), relative_cost(plain.cpu_seconds, job.cpu_seconds)
+            cells = " | ".join(f"{cost:+.2%} | {low:+.2%} to {high:+.2%}" for cost, low, high in costs)
+            step = f"{1e3 * statistics.median(plain.seconds):.0f} ms"
+            yield f"| {name} | {command} | {step} | {cells} | {job.background - plain.background:.2%} | {TARGET:.1%} |"
 
 
 def relative_cost(plain: Sequence[float], measured: Sequence[float]) -> tuple[float, float, float]:
-    """Return the median share by which one job's turns are longer than another's, and its 95% interval."""
-    costs = sorted(own / other - 1 for other, own in zip(plain, measured, strict=True))
-    half = round(0.98 * len(costs) ** 0.5)  # The ranks that bound a median with 95% confidence.
-    return statistics.median(costs), costs[len(costs) // 2 - half], costs[len(costs) // 2 + half]
+    """Return the mean share by which one job's turns are longer than another's, and its 95% interval.
+
+    A median would leave out the sampled steps. The twentieth of the turns at each end counts as its nearest neighbour,
+    because the machine sometimes pauses a process.
+    """
+    ratios = sorted(math.log(own / other) for other, own in zip(plain, measured, strict=True))
+    cut = len(ratios) // 20
+    kept = [min(max(each, ratios[cut]), ratios[-1 - cut]) for each in ratios]
+    mean = statistics.mean(kept)
+    half = 1.96 * statistics.stdev(kept) * len(kept) ** 0.5 / (len(kept) - 2 * cut)
+    return math.expm1(mean), math.expm1(mean - half), math.expm1(mean + half)
 
 
 class Job:
-    """One running job, whose workers step when they are told to."""
+    """One running job, whose workers step when they are told to. Its lists have one step's mean for each turn."""
 
     def __init__(self, stack: ExitStack, wrap: str, kind: str, start: Start | None = None) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="paceline-bench-")))
         listener = stack.enter_context(Listener(str(folder / "referee"), backlog=WORKERS))
-        script = SCRIPT.format(wrap=wrap, address=listener.address, jobs=len(COMMANDS))
+        script = SCRIPT.format(model=MODEL, wrap=wrap, address=listener.address, jobs=len(COMMANDS))
         if kind == "run":
             command, _ = launched(script, WORKERS, "AllReduce", {}, None, 0)
         else:
@@ -111,7 +141,9 @@ class Job:
             command = [sys.executable, "-m", "paceline.cli", "run", f"--run-dir={folder}/run", "--", *command]
         if start is not None:
             command = start(folder, command)
-        self.batch = 16
+        self.seconds: list[float] = []
+        self.cpu_seconds: list[float] = []  # Of the training threads.
+        self.background = 0.0  # The share of one CPU for each rank.
         self._thread_seconds = 0.0
         self._process = stack.enter_context(subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL))
         self._workers = [listener.accept() for _ in range(WORKERS)]
@@ -119,51 +151,42 @@ class Job:
         for worker in self._workers:
             stack.callback(worker.send, 0)
 
-    def turn(self) -> float:
-        """Make a few steps, and return the seconds per step."""
+    def turn(self, counts: bool = False) -> None:
+        """Make a few steps."""
         for worker in self._workers:
-            worker.send((STEPS, self.batch))
-        steps, threads = zip(*(worker.recv() for worker in self._workers), strict=True)
+            worker.send(STEPS)
+        seconds, cpu_seconds, threads = zip(*(worker.recv() for worker in self._workers), strict=True)
         self._thread_seconds = sum(threads)
-        return max(steps)
+        if counts:
+            self.seconds.append(max(seconds))
+            self.cpu_seconds.append(statistics.mean(cpu_seconds))
 
-    def other_cpu_seconds(self) -> float:
+    def measure_background(self) -> None:
+        """Make steps without a pause, and set `background`."""
+        self.turn()
+        start, before = time.monotonic(), self._other_cpu_seconds()
+        while time.monotonic() < start + BACKGROUND_SECONDS:
+            self.turn()
+        self.background = (self._other_cpu_seconds() - before) / (time.monotonic() - start) / WORKERS
+
+    def _other_cpu_seconds(self) -> float:
         """Return the CPU time of the workers' background threads and of the job's other processes."""
         root = psutil.Process(self._process.pid)
         others = [each for each in (root, *root.children(True)) if each.pid not in self._pids]
         return self._thread_seconds + sum(sum(each.cpu_times()[:2]) for each in others)
 
 
-def calibrate(jobs: Collection[Job]) -> None:
-    """Bring the steps to `STEP_SECONDS`. The machine's speed varies, and the limit is for steps of one length."""
-    for _ in range(WARM_UP):
-        resize_batches(jobs, statistics.median(job.turn() for job in jobs))
-
-
-def resize_batches(jobs: Collection[Job], seconds: float) -> None:
-    """Move all jobs' batch size towards a step of `STEP_SECONDS`, given the duration of their latest steps."""
-    for job in jobs:
-        job.batch = max(1, round(job.batch * (STEP_SECONDS / seconds) ** 0.5))
-
-
-def compare(
-    wrap: str, commands: Sequence[str], starts: Mapping[str, Start] | None = None
-) -> tuple[dict[str, list[float]], dict[str, float]]:
-    """Return each command's step times, and the share of all CPUs that its background work takes."""
+def compare(wrap: str, commands: Sequence[str], starts: Mapping[str, Start] | None = None) -> dict[str, Job]:
+    """Run a job for each command, and return them with their figures."""
     with ExitStack() as stack:
         jobs = {command: Job(stack, wrap, command, (starts or {}).get(command)) for command in commands}
-        calibrate(jobs.values())
-        time.sleep(SETTLE_SECONDS)
-        calibrate(jobs.values())  # The jobs' starts have slowed the first turns.
-        before = {command: job.turn() and job.other_cpu_seconds() for command, job in jobs.items()}
-        start = time.monotonic()
-        times = {command: [] for command in commands}
-        for turn, order in enumerate(islice(cycle(permutations(commands)), TURNS), 1):
-            for command in order:
-                times[command].append(jobs[command].turn())
-            if turn % RESIZE_TURNS == 0:
-                resize_batches(jobs.values(), statistics.median(times[commands[0]][-RESIZE_TURNS:]))
-        available = (time.monotonic() - start) * psutil.cpu_count()
-        return times, {
-            command: (job.other_cpu_seconds() - before[command]) / available for command, job in jobs.items()
-        }
+        for pause in (SETTLE_SECONDS, 0):
+            for job in [*jobs.values()] * WARM_UP:
+                job.turn()
+            time.sleep(pause)
+        for order in islice(cycle(permutations(jobs.values())), TURNS):
+            for job in order:
+                job.turn(counts=True)
+        for job in jobs.values():
+            job.measure_background()
+        return jobs

@@ -60,11 +60,12 @@ def _step(server: s3.S3Server) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoints = dict(zip(JOBS, ("", server.endpoint, f"http://127.0.0.1:{silent.getsockname()[1]}"), strict=True))
         starts = {job: partial(_pods, server, endpoint) for job, endpoint in endpoints.items()}
-        times, shares = observing.compare(PRINTS, JOBS, starts)
-    for job in JOBS[1:]:
-        cost, low, high = observing.relative_cost(times[JOBS[0]], times[job])
-        step = f"a step of {1e3 * statistics.median(times[JOBS[0]]):.0f} ms, {job}"
-        background = f"{shares[job] - shares[JOBS[0]]:+.2%} of all CPUs in the background"
+        jobs = observing.compare(PRINTS, JOBS, starts)
+    plain = jobs.pop(JOBS[0])
+    for name, job in jobs.items():
+        cost, low, high = observing.relative_cost(plain.seconds, job.seconds)
+        step = f"a step of {1e3 * statistics.median(plain.seconds):.0f} ms, {name}"
+        background = f"{job.background - plain.background:+.2%} of a CPU for each rank in the background"
         yield f"| {step} | {cost:+.2%} ({low:+.2%} to {high:+.2%}); {background} | 0, within the interval |"
 
 

@@ -24,7 +24,7 @@ GROUPS = (
     ),
     ("1B 1 2048 DDP", "1B 1 2048 FSDP2"),
 )
-WARM_UP_STEPS = 15  # Paceline compares the batches and the weights in the first steps.
+WARM_UP_STEPS = 35  # Paceline samples all of its first steps.
 TURNS = 30 if IS_REAL else 12
 TURN_SECONDS = 0.2
 TARGET = 0.005

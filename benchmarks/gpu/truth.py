@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from benchmarks.gpu.jobs import NOTE_ON_TWO_WORKERS, under_paceline
 
-WARM_UP_STEPS = 15
-STEPS = 60
+WARM_UP_STEPS = 35  # Most later steps are not sampled, so their phases are partly estimated.
+STEPS = 40
 PHASES = ("forward", "backward", "apply")
 ONE_WORKER = ("1B 2 2048 DDP", "130M 2 256 DDP")  # The GPU limits the first, and the host the second.
 TWO_WORKERS = "20M 8 256 DDP"

@@ -128,7 +128,6 @@ def test_loss_and_learning_rate_are_read_from_the_device_without_a_wait(tmp_path
     assert ({each.learning_rate for each in steps}, waits) == ({0.25}, 0)  # The reporting thread's reads count too.
 
 
-# The GPU needs 0.2 s for a step's products. With `item`, the host sleeps only after them.
 # A capturable optimizer keeps its counter on the device. The script continues from step 5, and saves after 3 more.
 RESUMING = """
 import cuda_mock, torch
@@ -158,6 +157,7 @@ def test_counter_and_checksum_are_read_from_the_device_without_a_wait(tmp_path):
     assert checksum not in ("", progress["checksum"])
 
 
+# The GPU needs 0.2 s for a step's products. With `item`, the host sleeps only after them.
 OVERLAP = """
 import sys, time, torch
 model = torch.nn.Linear(4, 4).cuda()

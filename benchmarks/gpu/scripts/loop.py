@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import sys
 import time
 from itertools import pairwise
 from pathlib import Path
@@ -55,6 +56,8 @@ torch.manual_seed(rank)
 batches = [models.batch(options.model, options.rows, options.length) for _ in range(4)]
 batches = [{name: each.pin_memory() if IS_CUDA else each for name, each in batch.items()} for batch in batches]
 marks: list[list[Any]] = []  # For each step, the start of forward, backward and the update, and the update's end.
+if sample := sys.modules.get("paceline.diagnosis.probe.step_sample"):
+    sample.SLOW_BUDGET = 0  # The pauses between turns are no slow steps.
 
 
 def mark() -> None:

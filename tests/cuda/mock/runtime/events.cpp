@@ -60,7 +60,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   TRY(check_launch(stream));
   stream = resolve(stream);
   REQUIRE(event->device == stream->device, cudaErrorInvalidResourceHandle);
-  count("event.record");
+  count(event->flags & cudaEventDisableTiming ? "event.plain" : "event.timing");
   event->capture = stream->capture;
   if (stream->capture) {
     event->dependencies = stream->dependencies;

@@ -82,6 +82,11 @@ torch.distributed.init_process_group("simccl")
 model = nn.parallel.DistributedDataParallel(module)
 optimizer, no_sync = Optimizer(module.parameters(), {}), model.no_sync
 """
+# Only the third step of each kind is sampled, because DDP rebuilds its buckets in the second.
+RARELY_SAMPLED = f"""
+from paceline.diagnosis.probe.step_sample import StepSample
+StepSample.chooses = lambda _, step: step % {STEPS} == 3
+"""
 
 
 def script(setup, kinds):
@@ -115,6 +120,8 @@ def truth(kind, worker, wait, apply):
         pytest.param(RING, ["plain", "unmarked", "accumulation", "dataclass"], id="distribute"),
         pytest.param(RING, ["plain", "accumulation", "compiled"], id="compiled", marks=pytest.mark.sweep),
         pytest.param(DDP, ["plain", "accumulation", "dataclass"], id="ddp"),
+        pytest.param(RARELY_SAMPLED + RING, ["plain", "unmarked", "accumulation"], id="distribute-ordinary"),
+        pytest.param(RARELY_SAMPLED + DDP, ["plain", "accumulation"], id="ddp-ordinary"),
         pytest.param(DDP, ["plain", "accumulation", "compiled"], id="ddp-compiled", marks=pytest.mark.sweep),
     ],
 )
@@ -128,9 +135,10 @@ def test_ring_reports_accelerator_times_and_straggler(run, setup, kinds):
     assert (outcome.result["verdict"]["worker"], outcome.result["verdict"]["cause"]) == (1, "compute")
 
 
-def test_server_mode_worker_reports_accelerator_times(run):
+@pytest.mark.parametrize("sample", ["", RARELY_SAMPLED], ids=["sampled", "ordinary"])
+def test_server_mode_worker_reports_accelerator_times(run, sample):
     kinds = ["plain", "unmarked", "accumulation"]
-    outcome = run(script(SERVERS, kinds), workers=1)
+    outcome = run(script(sample + SERVERS, kinds), workers=1)
     assert outcome.code == 0, outcome.output
     for index, kind in enumerate(kinds):
         assert medians(outcome, 0, index) == truth(kind, 0, wait=0, apply=0), kind
@@ -175,8 +183,9 @@ for _ in range({4 * STEPS}):
 """
 
 
-def test_waits_of_a_sharded_models_stream_name_the_slow_worker(run):
-    outcome = run(SHARDED, strategy="AllReduce")
+@pytest.mark.parametrize("sample", ["", RARELY_SAMPLED], ids=["sampled", "ordinary"])
+def test_waits_of_a_sharded_models_stream_name_the_slow_worker(run, sample):
+    outcome = run(sample + SHARDED, strategy="AllReduce")
     assert outcome.code == 0, outcome.output
     for worker, lead in enumerate((1, 0)):
         expected = {
@@ -190,6 +199,19 @@ def test_waits_of_a_sharded_models_stream_name_the_slow_worker(run):
     (finding,) = outcome.result["findings"]
     assert (finding["cause"], finding["workers"]) == ("compute", [1])
     assert finding["cost"] == pytest.approx((FORWARD + BACKWARD) / measured["wall"], abs=0.05)
+
+
+def test_long_delay_in_an_ordinary_step_is_not_blamed_on_the_waiting_worker(run):
+    delay = 20 * (FORWARD + BACKWARD)
+    delayed = f"for step in range({4 * STEPS}):\n    torch.sim.work({delay} * (step == 11 and dist.get_rank()))\n"
+    outcome = run(RARELY_SAMPLED + edited(SHARDED, {f"for _ in range({4 * STEPS}):\n": delayed}), strategy="AllReduce")
+    assert outcome.code == 0, outcome.output
+    with (outcome.folder / "steps.csv").open() as file:
+        steps = {int(row["worker"]): row for row in csv.DictReader(file) if row["step"] == "12"}
+    computing = [float(steps[worker]["forward"]) + float(steps[worker]["backward"]) for worker in range(2)]
+    assert computing == pytest.approx([FORWARD + BACKWARD, 2 * (FORWARD + BACKWARD)], rel=0.05)
+    assert float(steps[0]["wait"]) > delay
+    assert float(steps[1]["other"]) == pytest.approx(delay, rel=0.05)
 
 
 SLOW_DEVICE = """
