@@ -121,7 +121,7 @@ def truth(kind, worker, wait, apply):
         pytest.param(RING, ["plain", "accumulation", "compiled"], id="compiled", marks=pytest.mark.sweep),
         pytest.param(DDP, ["plain", "accumulation", "dataclass"], id="ddp"),
         pytest.param(RARELY_SAMPLED + RING, ["plain", "unmarked", "accumulation"], id="distribute-ordinary"),
-        pytest.param(RARELY_SAMPLED + DDP, ["plain", "accumulation"], id="ddp-ordinary"),
+        pytest.param(RARELY_SAMPLED + DDP, ["plain", "accumulation", "dataclass"], id="ddp-ordinary"),
         pytest.param(DDP, ["plain", "accumulation", "compiled"], id="ddp-compiled", marks=pytest.mark.sweep),
     ],
 )
