@@ -13,9 +13,9 @@ from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.telemetry import metrics
 from paceline.launch.command import measured_job
-from paceline.launch.command.messages import Group, RankRecord
+from paceline.launch.ranks.pod_logs import Group, RankRecord
+from paceline.training.control import stall_monitor as monitor
 from paceline.training.control.membership import Membership
-from paceline.training.control.stalls import monitor
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.spec import Level, TrainingSpec
 from tests.support.inprocess import launch

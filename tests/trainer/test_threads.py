@@ -128,12 +128,12 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("base/storage/daemon_threads.py", "answer"),  # in test_object_store.py
     ("base/transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("training/control/membership.py", "self._await_end"),
-    ("training/control/stalls/progress_watch.py", "self._run"),  # in test_stalls.py
+    ("diagnosis/observe/log_thread.py", "self._write"),  # in test_stalls.py and observe/test_command.py
+    ("launch/ranks/worker_relay.py", "relay.run"),  # in test_worker_relay.py
     ("training/worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
     ("diagnosis/probe/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next
     ("diagnosis/probe/loader_samples.py", "_answer"),
-    ("diagnosis/observe/rank.py", "self._list_attempts"),  # in observe/test_command.py, as the next
-    ("diagnosis/observe/rank.py", "self._write"),
+    ("diagnosis/observe/rank.py", "self._list_attempts"),  # in observe/test_command.py
     ("diagnosis/observe/rank.py", "self._end_if_lingering"),  # in command/test_incidents.py
     ("diagnosis/observe/start_watch.py", "self._run"),  # in observe/test_start.py
     ("keep_progress/agreement.py", "self._run"),  # in test_agreement.py

@@ -8,6 +8,9 @@ MIN_SECONDS = 300.0
 STEPS = 10  # The limit is at least this many typical steps.
 NOTICE_SECONDS = 60.0  # A stall is reported this long before the timeout, but not before half of it.
 LEAST_TIMEOUT = 1.0  # Healthy workers miss a shorter timeout of the script too, so it shows no stall.
+SAMPLE_SECONDS = 1.0  # The longest time between two samples of a worker's progress.
+MIN_REPORT_SECONDS = 0.1
+REPORTS_PER_LIMIT = 20
 CANNOT_APPLY = "runPolicy.stallTimeoutSeconds cannot apply without the measurements of all ranks"
 
 
@@ -24,6 +27,11 @@ def limit(step_seconds: float, timeout: float, chosen: float | None = None) -> f
 def notice(timeout: float) -> float:
     """Return the idle seconds by which a stall must be reported, so that the report precedes `timeout`."""
     return max(timeout / 2, timeout - NOTICE_SECONDS)
+
+
+def report_period(stall_limit: float) -> float:
+    """Return the seconds between two reports of an idle worker to the control server."""
+    return max(MIN_REPORT_SECONDS, stall_limit / REPORTS_PER_LIMIT)
 
 
 def hint(stall_timeout: float | None) -> str:

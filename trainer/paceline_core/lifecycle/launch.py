@@ -12,6 +12,7 @@ from functools import cached_property
 from pydantic import ValidationError
 
 from paceline_core.errors import LaunchError
+from paceline_core.failures import stalls
 from paceline_core.lifecycle import devices, limits, oldest_release
 from paceline_core.lifecycle.limits import STALL, START, STEP, Limit
 from paceline_core.lifecycle.timeouts import Timeouts
@@ -21,6 +22,7 @@ PREFIX = "PACELINE_"
 SUPERVISOR = PREFIX + "SUPERVISOR"  # The PID of the process that started this one.
 LIMITED_DISK = PREFIX + "LIMITED_DISK"  # With `keepProgress`: a pod that writes too much to its own disk is evicted.
 UNMODIFIED_FILE = PREFIX + "UNMODIFIED_FILE"  # A worker writes to it while its script uses torch.distributed itself.
+LOG_FOLDER = PREFIX + "LOG_FOLDER"  # A supervisor sets it: the private folder in which it reads a worker's log.
 RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over restarts and resumes.
 # Instead of a path: resume from this training's latest complete checkpoint, or start fresh if it has none.
 NEWEST = "newest"
@@ -127,6 +129,10 @@ class ProcessSettings:
     def end_limit(self) -> float:
         """Return the seconds for which a terminating process may wait for a checkpoint before it exits."""
         return limits.to_end(self.grace)
+
+    def stall_limit(self, script_timeout: float | None = None) -> float:
+        """Return the shortest stall limit that the control server may apply, given the script's own timeout."""
+        return stalls.limit(0.0, min(filter(None, (self.step_limit, self.stall_timeout, script_timeout))))
 
     def to_environment(self) -> dict[str, str]:
         """Return the environment variables to start the process with."""

@@ -25,8 +25,8 @@ from paceline.diagnosis.reports.story import run_story
 from paceline.diagnosis.reports.watch_page import WatchPage
 from paceline.diagnosis.telemetry import metrics
 from paceline.launch.command.measured_job import MeasuredJob
-from paceline.launch.command.messages import Group, RankRecord
 from paceline.launch.local import display
+from paceline.launch.ranks.pod_logs import Group, RankRecord
 from paceline.training.control import status as documents
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.launch import ProcessSettings, Role

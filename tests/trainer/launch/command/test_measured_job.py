@@ -8,7 +8,7 @@ from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.telemetry import metrics
 from paceline.launch.command.measured_job import MeasuredJob
-from paceline.launch.command.messages import Group, RankRecord
+from paceline.launch.ranks.pod_logs import Group, RankRecord
 from paceline_core.diagnosis.measurements import ScriptSetup, WorkerFacts
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.errors import ProtocolError

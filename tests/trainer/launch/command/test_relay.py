@@ -4,9 +4,8 @@ import pytest
 
 from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.settings import Settings
-from paceline.launch.command.messages import Group
-from paceline.launch.command.pod_logs import PodLogs
 from paceline.launch.command.relay import Relay
+from paceline.launch.ranks.pod_logs import Group, PodLogs
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.spec import TrainingSpec
 from tests.support.observed_jobs import write_ranks

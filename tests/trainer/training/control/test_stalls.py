@@ -8,7 +8,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,8 +22,8 @@ from paceline.diagnosis.probe.loader_samples import LoaderSamples
 from paceline.diagnosis.probe.phase_clock import PhaseClock
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.stalls.idle_report import IdleReport
-from paceline.training.control.stalls.progress_watch import WorkerWatch
-from paceline_core.lifecycle.launch import Role
+from paceline.training.worker.worker_watch import WorkerWatch
+from paceline_core.lifecycle.launch import LOG_FOLDER, Role
 from tests.support.inprocess import launch
 from tests.support.runs import LONGEST_SECONDS, Run, command, environment, eventually, manifest, write
 
@@ -37,15 +36,19 @@ WAITS = IdleReport(1000, 1000, ((("/app/train.py", 30, "step"),),), waiting=True
     [(600, 120, 120), (600, 1800, 1800), (60, 7200, 7200), (60, 1800, None), (3600, 1800, 1800)],
 )
 def test_reports_carry_the_scripts_timeout_unless_the_manifest_overrules_it(
-    monkeypatch, manifest_timeout, script_timeout, reported
+    tmp_path, monkeypatch, manifest_timeout, script_timeout, reported
 ):
+    monkeypatch.setenv(LOG_FOLDER, str(tmp_path))
+    monkeypatch.setattr(WorkerWatch, "period", LONGEST_SECONDS)
     settings = launch(Role.WORKER, gradients={"timeoutSeconds": manifest_timeout})
     watch = WorkerWatch(settings, PhaseClock(), LoaderSamples())
     watch.respect(script_timeout)
     clock = SimpleNamespace(monotonic=iter([0.0, 1000.0]).__next__)
     monkeypatch.setattr("paceline.diagnosis.stalls.idle_watch.time", clock)
-    _, line = islice(watch._samples(), 2)
-    assert json.loads(line.split(" ", 4)[-1])["timeout"] == reported
+    watch.start(unmodified=True)
+    (record,) = watch.take_records(is_last=False)
+    watch.stop()
+    assert record.idle.timeout == record.process.timeout == reported
 
 
 @pytest.mark.slow
@@ -61,12 +64,21 @@ def test_longer_script_timeout_takes_precedence(run: Run) -> None:
     assert outcome.code == 0, outcome.output
 
 
-def test_progress_watch_error_is_logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(WorkerWatch, "_samples", lambda _: 1 / 0)
+def test_progress_watch_error_is_logged(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setenv(LOG_FOLDER, str(tmp_path))
+    monkeypatch.setattr(WorkerWatch, "take_records", lambda *_: 1 / 0)
     watch = WorkerWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples())
     watch.start(unmodified=False)
     watch.stop()
-    assert "a hang of worker-0 will not be reported: ZeroDivisionError" in caplog.text
+    assert re.search("a hang of worker-0 will not be reported, .*: ZeroDivisionError", caplog.text)
+
+
+def test_worker_without_a_folder_for_its_log_warns(monkeypatch, caplog) -> None:
+    monkeypatch.setenv(LOG_FOLDER, "")
+    watch = WorkerWatch(launch(Role.WORKER), PhaseClock(), LoaderSamples())
+    watch.start(unmodified=False)
+    watch.stop()
+    assert "a hang of worker-0 will not be reported, because its pod has no temporary folder" in caplog.text
 
 
 def test_stacks_include_script_threads_but_no_values() -> None:

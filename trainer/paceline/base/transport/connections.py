@@ -69,7 +69,7 @@ CONNECTIONS = {
         ),
         ConnectionKind("store", WORKER, frozenset({FrameKind.STORE, FrameKind.AGAIN}), most=32),
         ConnectionKind("inquiry", WORKER, frozenset({FrameKind.WAITING}), most=16),
-        ConnectionKind("idle", WORKER, frozenset({FrameKind.REPORT}), most=4),  # From a worker's idle reporter.
+        ConnectionKind("idle", WORKER, frozenset({FrameKind.REPORT}), most=4),  # From a worker's supervisor.
         ConnectionKind("launcher", WORKER, frozenset(), most=4),  # It says that a worker has started a second one.
         # With the launcher Command, a pod passes on its ranks' reports.
         ConnectionKind("ranks", WORKER, frozenset({FrameKind.REPORT, FrameKind.LEAVE}), most=4),

@@ -39,6 +39,12 @@ class PeerError(Message, frozen=True):
     message: str = "the peer reported an error"
 
 
+class IdleAnswer(Message, frozen=True):
+    """The control server's answer to an idle worker's report: the reason why the worker must exit, if it must."""
+
+    exit: str | None
+
+
 class JournalPart(Message, frozen=True):
     """Some of the entries that a worker sends to a replacement coordinator, and whether more follow."""
 

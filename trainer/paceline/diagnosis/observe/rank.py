@@ -1,7 +1,6 @@
 """The part of `paceline observe` that runs inside a training process."""
 
 import atexit
-import faulthandler
 import logging
 import math
 import multiprocessing.util
@@ -26,7 +25,8 @@ from paceline.base.terminal import script_warnings
 from paceline.diagnosis._torch import collective_waits, thread_stacks
 from paceline.diagnosis.observe import exception_notes, rank_logs
 from paceline.diagnosis.observe.collective_notes import CollectiveNote
-from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, DumpTarget, LogEntry, LogName, LogWriter
+from paceline.diagnosis.observe.log_thread import LogThread
+from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogEntry, LogName, LogWriter
 from paceline.diagnosis.observe.settings import VARIABLE, Settings
 from paceline.diagnosis.observe.start_watch import StartWatch
 from paceline.diagnosis.probe import failure, forward_calls
@@ -46,12 +46,9 @@ from paceline_core.failures import separate_groups, stalls
 from paceline_core.failures.states import ProcessEnd, Traffic
 from paceline_core.lifecycle.timeouts import Timeouts
 
-# The longest waits of the training thread for the folder: when torch is imported, and at exit.
-START_SECONDS = 0.5
-EXIT_SECONDS = 3.0
-BACKLOG_SECONDS = 60.0  # Steps are kept for this long while the folder hangs.
+START_SECONDS = 0.5  # The longest wait of the training thread for the folder, when torch is imported.
 IDLE_SECONDS = 10.0  # A rank without progress writes its stacks from then on.
-NOT_MEASURED = "paceline: rank %d continues without being measured, because %s cannot be written: %s"
+NOT_MEASURED = "paceline: rank {} continues without being measured"
 log = logging.getLogger("paceline")
 
 
@@ -78,9 +75,7 @@ class ObservedRank:
         self.rank: int | None = None  # In its process group, once it trains in one.
         self._steps = 0
         self._optimizer_calls = 0
-        self._queues_until = 0.0
-        self._is_ending = threading.Event()
-        self._is_failing = False  # The last record could not be written.
+        self._has_started = False
         self._failure: ProcessEnd | None = None
         self._step_note: exception_notes.StepNote | None = None
         self._end_log: Callable[[], object] = lambda: None
@@ -103,7 +98,6 @@ class ObservedRank:
         self.machine.set_up(launcher=separate_groups.launcher_of(os.environ, sys.modules))
         self._reporter = probe.reporter(phase_hooks.device)
         self._records = StepRecords(probe, self._reporter, phase_hooks)
-        self._queues_until = time.perf_counter() + BACKLOG_SECONDS
         backend = dist.get_backend() if in_group else ""
         self._software = devices.name(phase_hooks.device), str(backend), str(torch.__version__)
         self._gpu = devices.uuid(phase_hooks.device)
@@ -111,13 +105,18 @@ class ObservedRank:
             if rank == 0:
                 probe.progress.previous_steps = exception_notes.last_step(self._settings, rank)
             self._step_note = exception_notes.StepNote(self._settings, rank, self._gpu or "")
-        self._can_dump = bool(self._settings.stall_timeout) and self._allow_dumps()
-        arguments = LogName(rank, world_size, self._settings.observer), threading.get_ident()
-        writer = threading.Thread(target=self._write, args=arguments, name="observe", daemon=True)
-        writer.start()
+        self._name = LogName(rank, world_size, self._settings.observer)
+        self._place: tuple[int, LogName] | None = None  # The previous attempt, and the log's final name.
+        self._training_thread = threading.get_ident()
+        limit = min(self._settings.stall_seconds, stalls.notice(self._settings.stall_timeout or math.inf))
+        self._watch = IdleWatch(phase_hooks.clock, probe.sampler.loaders, self._node, min(IDLE_SECONDS, limit / 2))
+        may_dump = bool(self._settings.stall_timeout)
+        self._log = LogThread(self, self._folder, may_dump, probe.progress.wake, NOT_MEASURED.format(rank))
+        self._log.start()
+        self._has_started = True
         # A process that multiprocessing has forked skips atexit. A finalizer runs once, and only in this process.
         exits = Exits()
-        end = multiprocessing.util.Finalize(None, self._end, (writer, exits), exitpriority=0)
+        end = multiprocessing.util.Finalize(None, self._end, (exits,), exitpriority=0)
         atexit.register(end)
         self._end_log = end
         if world_size > 1 and threading.current_thread() is threading.main_thread():
@@ -135,7 +134,7 @@ class ObservedRank:
         self._steps = number
         if self._step_note is not None:
             self._step_note.set(self._steps)
-        if now > self._queues_until:
+        if now > self._log.queues_until:
             self._records.replayed(self._steps)
             return
         latency = now - (self._phase_hooks.clock.last_gradient or now)
@@ -143,7 +142,7 @@ class ObservedRank:
 
     def report(self, values: dict[str, Any]) -> None:
         """Show the loss that the script passes to paceline.report() instead of the measured one."""
-        if self._queues_until and "loss" in values:
+        if self._has_started and self._log.queues_until and "loss" in values:
             self._reporter.report({"loss": values["loss"]})
 
     def report_keeping(self, keeping: Keeping) -> None:
@@ -153,22 +152,6 @@ class ObservedRank:
     def flush_reports(self) -> None:
         """Complete the log, because this process is about to be terminated."""
         self._end_log()
-
-    def _allow_dumps(self) -> bool:
-        """Register a signal that dumps this process's stacks, even while a call holds the GIL.
-
-        The pod's supervisor uses it. Return False if the dump file cannot be opened.
-        """
-        with suppress(OSError):
-            file = rank_logs.dump_file(self._folder, os.getpid()).open("ab")  # faulthandler keeps it open.
-            faulthandler.register(own_stacks.DUMP_SIGNAL, file, all_threads=True, chain=True)
-            return True
-        return False
-
-    def _forbid_dumps(self) -> None:
-        """Ignore the signal for a dump, so that a rank which cannot write its records is not taken for a frozen one."""
-        if self._can_dump:
-            faulthandler.unregister(own_stacks.DUMP_SIGNAL)
 
     def _end_if_lingering(self, exits: Exits, end_log: Callable[[], object]) -> None:
         """Record the script's failure if other threads keep the process alive after the main thread has failed.
@@ -200,68 +183,44 @@ class ObservedRank:
         if getattr(sys, "last_value", None) is None:  # The last position of a process that fails stays.
             self._start.stop(START_SECONDS)
 
-    def _write(self, name: LogName, training_thread: int) -> None:
-        try:
-            own = {own_stacks.DUMP_SIGNAL} if self._can_dump else set()
-            signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - own)  # The rest is for the script.
-            self._listing.join()
-            with devices.beside_captures():
-                self._write_until_exit(name, training_thread)
-        except Exception as error:
-            log.warning(NOT_MEASURED, name.rank, self._folder, getattr(error, "strerror", None) or repr(error))
-        finally:
-            self._queues_until = 0.0
-            self._forbid_dumps()
-            self._probe.sampler.stop()
+    @property
+    def period(self) -> float:
+        """Return the seconds between two records."""
+        return self._reporter.period
 
-    def _write_until_exit(self, name: LogName, training_thread: int) -> None:
-        """Append a record to the log in each period. After an error, retry, because the folder may recover."""
-        limit = min(self._settings.stall_seconds, stalls.notice(self._settings.stall_timeout or math.inf))
-        seconds = min(IDLE_SECONDS, limit / 2)
-        watch = IdleWatch(self._phase_hooks.clock, self._probe.sampler.loaders, self._node, seconds)
-        place = (self._previous_attempt, name) if name.world_size > 1 else None
-        writer = None
-        has_warned = is_last = False
-        while True:
-            try:
-                place = place or rank_logs.join_others(self._folder, name.observer)
-                if writer is None:
-                    writer = LogWriter(self._folder, *place)
-                    # Only now do processes without a group know which of them is the first.
-                    if place[1].rank == 0 and versions.is_newer_than_tested(torch.__version__):
-                        script_warnings.warn("%s", versions.untested_warning(torch.__version__))
-                writer.append(self._take(watch, training_thread, is_last))
-                self._queues_until = time.perf_counter() + BACKLOG_SECONDS
-                if self._can_dump and self._is_failing:
-                    self._allow_dumps()
-                self._is_failing = False
-            except OSError as error:
-                self._is_failing = True
-                self._forbid_dumps()
-                if not has_warned:
-                    log.warning(NOT_MEASURED, name.rank, self._folder, f"{error.strerror}; it keeps trying")
-                has_warned = True
-            if is_last:
-                return
-            self._probe.progress.wake.wait(self._reporter.period)
-            self._probe.progress.wake.clear()
-            is_last = self._is_ending.is_set()
+    def open_log(self) -> LogWriter:
+        """Create the log. A process without a process group first claims a rank. Raises OSError."""
+        self._listing.join()
+        if self._name.world_size > 1:
+            self._place = self._previous_attempt, self._name
+        self._place = self._place or rank_logs.join_others(self._folder, self._name.observer)
+        writer = LogWriter(self._folder, *self._place)
+        # Only now do processes without a group know which of them is the first.
+        if self._place[1].rank == 0 and versions.is_newer_than_tested(torch.__version__):
+            script_warnings.warn("%s", versions.untested_warning(torch.__version__))
+        return writer
 
-    def _take(self, watch: IdleWatch, training_thread: int, is_last: bool) -> Iterator[LogEntry]:
+    def log_ended(self) -> None:
+        """Stop sampling stacks."""
+        self._probe.sampler.stop()
+
+    def take_records(self, is_last: bool) -> Iterator[LogEntry]:
+        """Yield the measurements since the last call, with the rank's state."""
         may_get_loss = self._reporter.knows_loss or self._steps <= 1  # The script reports it after the step.
         steps, _ = self._reporter.take(everything=is_last or not may_get_loss)
         facts, sampled = self._reporter.take_details(is_last)
         if facts is not None and self.rank is None:
             facts = replace(facts, notes=(*facts.notes, *_note_unused_gpus(self._phase_hooks.device)))
         other_work = self._optimizer_calls, self._phase_hooks.clock.last_evaluation
-        thread = thread_to_show(training_thread)
-        _, idle = watch.poll(thread, True, other_work, collective_waits.timeout_seconds())
+        thread = thread_to_show(self._training_thread)
+        timeout = collective_waits.timeout_seconds()
+        _, idle = self._watch.poll(thread, True, other_work, timeout)
         idle = None if is_last else idle  # The script has ended, and its thread waits for this one.
         stacks = own_stacks.select(thread_stacks.of_all_threads(), thread) if self._settings.is_private else None
         software, gpu = (self._software, self._gpu) if facts else (None, None)
-        process = DumpTarget(os.getpid(), threading.get_native_id(), thread) if self._can_dump else None
+        process = self._log.dump_target(thread, True, timeout)
         record = LogEntry(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
-        yield replace(record, is_blocked=watch.is_blocked)
+        yield replace(record, is_blocked=self._watch.is_blocked)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield LogEntry(steps[first : first + RECORD_STEPS])
         if is_last:
@@ -272,14 +231,12 @@ class ObservedRank:
                 end = ProcessEnd(0, traffic=Traffic({}, forward_calls=calls))
             yield LogEntry(is_last=True, end=end)
 
-    def _end(self, writer: threading.Thread, exits: Exits) -> None:
+    def _end(self, exits: Exits) -> None:
         error = getattr(sys, "last_value", None) or exits.failed()
         with suppress(Exception):  # The error's __str__ may fail.
             self._failure = None if error is None else failure.end_of(error)
         self._probe.script_ended(self._failure)
-        self._is_ending.set()
-        self._probe.progress.wake.set()
-        writer.join(EXIT_SECONDS)
+        self._log.end()
 
 
 def _note_unused_gpus(device: torch.device) -> list[str]:

@@ -34,11 +34,13 @@ SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{
 
 
 class DumpTarget(NamedTuple):
-    """The IDs with which a pod requests the stacks of a rank that does not respond."""
+    """What a supervisor needs to request the stacks of a rank that does not respond, and to report for it."""
 
     pid: int
     receiver: int  # The kernel's ID of Paceline's own thread. A signal to it interrupts no system call of the script.
     training_thread: int  # Python's identifier.
+    has_hidden_waits: bool = True  # See `IdleReport.native`.
+    timeout: float | None = None  # Of its script's collectives.
 
 
 @dataclass(frozen=True)
@@ -55,7 +57,7 @@ class LogEntry:
     worker: dict[str, Any] | None = None  # The facts, as 0.3.0 and earlier wrote them.
     stacks: Any = None  # Of a rank that makes progress too, in a private folder. Readers check them with `stacks.read`.
     gpu: str | None = None  # The UUID of its GPU, in the records that have `software`.
-    process: DumpTarget | None = None  # Only with a stall timeout.
+    process: DumpTarget | None = None  # Only if its supervisor may end a hang.
     is_blocked: bool = False  # It waits for other ranks, and has made no progress since its last record.
 
 

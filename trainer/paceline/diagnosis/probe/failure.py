@@ -190,7 +190,7 @@ def _current_gpu() -> str:
 def _untested_torch() -> str:
     """Return torch's version if it is newer than the tested ones, or else ""."""
     version = str(getattr(sys.modules.get("torch"), "__version__", ""))
-    if not version:  # A worker's idle reporter reports its hang without importing torch.
+    if not version:  # A worker's supervisor reports its hang without importing torch.
         with suppress(ImportError, OSError):
             from importlib import metadata  # Imported late, so that `entrypoint` starts quickly.
 

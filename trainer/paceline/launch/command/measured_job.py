@@ -26,7 +26,8 @@ from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.tracker import StallTracker
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline.launch.command.messages import Group, JobVerdict, RankRecord
+from paceline.launch.command.messages import JobVerdict
+from paceline.launch.ranks.pod_logs import Group, RankRecord
 from paceline_core.diagnosis.evidence import Evidence
 from paceline_core.diagnosis.ledger import Ledger, Stage, account
 from paceline_core.diagnosis.time_spent import TimeSpent

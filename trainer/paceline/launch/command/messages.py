@@ -6,28 +6,12 @@ from msgspec import Meta
 
 from paceline.base.transport.messages import Message
 from paceline.diagnosis.observe.ends import CommandEnd
-from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.observe.start_files import StartRecord
+from paceline.launch.ranks.pod_logs import RankRecord
 from paceline_core.bounds import Count
 from paceline_core.failures.states import Explanation
 
 MAX_STARTING = 64  # Processes of one pod.
-
-
-class Group(Message, frozen=True):
-    """One start of a pod's ranks. A launcher may restart the ranks, and each pod numbers these starts independently."""
-
-    number: Count
-    world_size: Count
-    is_independent: bool = False  # The ranks have no process group.
-
-
-class RankRecord(Message, frozen=True):
-    """One record of a rank's log."""
-
-    group: Group
-    rank: Count
-    record: LogEntry
 
 
 class RanksMessage(Message, frozen=True):

@@ -37,12 +37,12 @@ from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
-from paceline.launch.command.frozen_ranks import FrozenRanks
-from paceline.launch.command.messages import MAX_STARTING, Group, JobVerdict, RankRecord, RanksMessage
-from paceline.launch.command.pod_logs import PodLogs
+from paceline.launch.command.messages import MAX_STARTING, JobVerdict, RanksMessage
 from paceline.launch.command.record_files import RecordFiles
 from paceline.launch.processes import tree
 from paceline.launch.processes.signals import start_without_signals
+from paceline.launch.ranks.frozen_ranks import FrozenRanks
+from paceline.launch.ranks.pod_logs import Group, PodLogs, RankRecord
 from paceline_core.errors import PacelineError, SpecError
 from paceline_core.failures import launcher_hints, stalls
 from paceline_core.failures.states import ProcessEnd

@@ -10,6 +10,7 @@ from pathlib import Path
 from paceline.base.files.buffering_log import BufferingLog
 from paceline.launch.local import shadowed_modules
 from paceline.launch.processes.child import Child
+from paceline.launch.ranks import worker_relay
 from paceline_core.errors import SpecError
 from paceline_core.failures.ends import End
 from paceline_core.failures.explanation import describe_exit
@@ -55,6 +56,7 @@ class Replica(Child):
                 show(start.name, [line.decode(errors="replace") for line in lines])
 
         self.output.copy(self.process.stdout, show_lines, log)
+        worker_relay.start(self, start.environment)
 
     @property
     def ordinal(self) -> int:

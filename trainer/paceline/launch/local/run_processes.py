@@ -32,7 +32,7 @@ from paceline_core.errors import SpecError
 from paceline_core.failures import launcher_hints, world_size
 from paceline_core.failures.ends import BATCH_NEEDED, End
 from paceline_core.lifecycle import command_variables, devices, limits, recovery
-from paceline_core.lifecycle.launch import SUPERVISOR, ProcessSettings, Role, replicas
+from paceline_core.lifecycle.launch import LOG_FOLDER, SUPERVISOR, ProcessSettings, Role, replicas
 from paceline_core.lifecycle.signatures import PROFILE_KEY_VARIABLE
 from paceline_core.spec import Transport
 
@@ -127,6 +127,7 @@ class RunProcesses:
         if read_failure(replica.start.failure).get("kind") == BATCH_NEEDED:
             self.request = replace(self.request, needs_dry_runs=True)
         (self._private / f"{name}.json").unlink(missing_ok=True)
+        shutil.rmtree(self._log_folder(name), ignore_errors=True)
         self._incarnations[name] += 1
         if name in self._listeners:
             (self.request.folder / "status.json").unlink(missing_ok=True)  # Left by a coordinator that got SIGTERM.
@@ -252,6 +253,7 @@ class RunProcesses:
         else:
             command = request.command_of(command_variables.of_worker(self.spec, launch))
             variables = request.variables_of(launch) | self._own_gpus(ordinal)
+            launch[LOG_FOLDER] = str(self._log_folder(name))
             environment = startup.environment(self._environment() | variables | launch)
         if worker and self.shares_gpus:
             environment = own_nccl_host(ordinal) | environment
@@ -266,6 +268,9 @@ class RunProcesses:
             self._umask if worker else -1,
             is_wrapped=worker and self.spec.runs_command,
         )
+
+    def _log_folder(self, name: str) -> Path:
+        return self._private / f"{name}-log-{self._incarnations[name]}"
 
     def _own_gpus(self, rank: int) -> dict[str, str]:
         """Return the environment variables that assign a rank its GPUs.

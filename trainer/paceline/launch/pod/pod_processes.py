@@ -1,5 +1,6 @@
 """The processes of one attempt in a pod: start them, signal them, and wait for them."""
 
+import json
 import math
 import os
 import shutil
@@ -27,8 +28,17 @@ from paceline_core.failures import policy, symptoms
 from paceline_core.failures.ends import End
 from paceline_core.lifecycle import command_variables, recovery
 from paceline_core.lifecycle.in_place import Order
-from paceline_core.lifecycle.launch import PREFIX, SUPERVISOR, UNMODIFIED_FILE, ProcessSettings, Role, parse_spec
+from paceline_core.lifecycle.launch import (
+    LOG_FOLDER,
+    PREFIX,
+    SUPERVISOR,
+    UNMODIFIED_FILE,
+    ProcessSettings,
+    Role,
+    parse_spec,
+)
 from paceline_core.lifecycle.timeouts import Timeouts
+from paceline_core.manifest.launcher import Launcher
 from paceline_core.spec import TrainingSpec
 
 TICK_SECONDS = 0.25
@@ -50,6 +60,7 @@ class PodProcesses:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = environment
+        self._runs_command = starts_own_ranks(environment)
         self._timeouts = Timeouts.from_environment(environment)
         self._files = ExitStack()
         self._unmodified_file: Path | None = None
@@ -84,15 +95,21 @@ class PodProcesses:
             name = f"{variables.get(PREFIX + 'ROLE')}-{variables.get(PREFIX + 'ORDINAL')}"
             words = command_variables.for_process(command, variables)
             keeping = self._prepare_keeping(variables)
-            variables |= keeping | self._prepare_save_locks()
+            variables |= keeping | self._prepare_folder(variables)
             process = subprocess.Popen(words, env=variables, stdout=pipe, stderr=pipe)
             failure_file = Path(variables[TERMINATION_LOG]) if TERMINATION_LOG in variables else None
-            child = Child(name, process, failure_file, variables, holds_itself=bool(keeping) and self._runs_command())
+            child = Child(name, process, failure_file, variables, holds_itself=bool(keeping) and self._runs_command)
             self.children.append(child)
             child.output.copy(process.stdout, partial(_write_lines, sys.stdout.fileno(), name, on_lines))
             child.output.copy(process.stderr, partial(_write_lines, sys.stderr.fileno(), name, on_lines))
             for early in tuple(self._received):  # Forward the signals that arrived while the child was starting.
                 child.signal(early)
+            if LOG_FOLDER in variables:
+                from paceline.launch.ranks import (
+                    worker_relay,  # Its imports are slow, so the first worker starts first.
+                )
+
+                worker_relay.start(child, variables)
 
     def forward(self, number: int) -> None:
         """Send a signal to all processes, including those that have yet to start."""
@@ -187,7 +204,7 @@ class PodProcesses:
                 self.forward(signal.SIGTERM)
                 self.was_ordered = True
             self._kill_within(order_to_stop.grace)
-            if order_to_stop.has_lost_peer and self._runs_command():
+            if order_to_stop.has_lost_peer and self._runs_command:
                 self._signal(PEER_LOST)
         is_stopping = self._kill_at < math.inf or signal.SIGTERM in self._received
         is_saving = is_stopping and sum(child.is_saving() for child in self.children) > 0
@@ -209,14 +226,15 @@ class PodProcesses:
                 return settings.to_environment()
         return {}
 
-    def _prepare_save_locks(self) -> dict[str, str]:
-        """Return the variable by which a process makes its saves known, or {} if no folder can be written."""
+    def _prepare_folder(self, variables: Mapping[str, str]) -> dict[str, str]:
+        """Create a process's private folder, and return the variables for its save locks and a worker's log."""
+        has_log = variables.get(PREFIX + "ROLE") == Role.WORKER and not self._runs_command
         for parent in TEMPORARY_FOLDERS:
             with suppress(OSError):
                 folder = tempfile.mkdtemp(prefix="paceline-saves-", dir=parent)
                 self._files.callback(shutil.rmtree, folder, ignore_errors=True)
-                return {running_saves.VARIABLE: f"{folder}/"}
-        return {}
+                return {running_saves.VARIABLE: f"{folder}/"} | ({LOG_FOLDER: folder} if has_log else {})
+        return {LOG_FOLDER: ""} if has_log else {}
 
     def _is_agreed(self) -> bool:
         return any(child.held is not None and child.held.is_agreed() for child in self.children)
@@ -231,10 +249,6 @@ class PodProcesses:
         for child in self.children:
             if child.held is not None:
                 child.held.cancel()
-
-    def _runs_command(self) -> bool:
-        spec = self._spec()
-        return spec is not None and spec.runs_command
 
     def _signal(self, number: int) -> None:
         for child in self.children:
@@ -262,6 +276,12 @@ class PodProcesses:
                 file = self._files.enter_context(tempfile.TemporaryFile(dir=folder))
                 return Path("/proc", os.readlink("/proc/self"), "fd", str(file.fileno()))
         return None
+
+
+def starts_own_ranks(environment: Mapping[str, str]) -> bool:
+    """Return True in a worker's pod under the launcher Command."""
+    workers = json.loads(environment.get(PREFIX + "SPEC", "{}")).get("workers", {})
+    return environment.get(PREFIX + "ROLE") == Role.WORKER and workers.get("launcher") == Launcher.COMMAND
 
 
 def _write_lines(descriptor: int, name: str, on_lines: OnLines | None, lines: list[bytes]) -> None:

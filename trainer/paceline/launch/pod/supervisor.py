@@ -14,7 +14,6 @@ has exited.
 """
 
 import ctypes
-import json
 import os
 import resource
 import signal
@@ -35,7 +34,7 @@ from paceline.launch import startup
 from paceline.launch.command import wrapped
 from paceline.launch.pod import events_file, operator_link
 from paceline.launch.pod.fence_watch import FenceWatch
-from paceline.launch.pod.pod_processes import PodProcesses
+from paceline.launch.pod.pod_processes import PodProcesses, starts_own_ranks
 from paceline.launch.pod.shared_memory import SharedMemory
 from paceline.launch.pod_setup import pod_environment, submitted_code
 from paceline.launch.processes import shutdown
@@ -50,7 +49,6 @@ from paceline_core.lifecycle import default_variables, in_place, oldest_release,
 from paceline_core.lifecycle.in_place import Exit, RecordState
 from paceline_core.lifecycle.launch import PREFIX, ProcessSettings, Role, local_environments
 from paceline_core.manifest import record_policy
-from paceline_core.manifest.launcher import Launcher
 from paceline_core.manifest.results_policy import HOLD_SECONDS, Outcome
 
 if TYPE_CHECKING:
@@ -110,7 +108,7 @@ class Supervisor:
     """The first process of one pod. `environments` holds the variables that each of its processes adds."""
 
     def __init__(self, command: Sequence[str], environments: Sequence[Mapping[str, str]]) -> None:
-        self._is_wrapped = _starts_own_ranks(os.environ)
+        self._is_wrapped = starts_own_ranks(os.environ)
         self._command = wrapped(command) if self._is_wrapped else command
         self._environments = environments
         self._environment = dict(os.environ)  # That of the current attempt.
@@ -389,12 +387,6 @@ class Supervisor:
         # The script's last line may be unfinished.
         print(f"\npaceline: restart {order.attempt} begins in this pod", file=sys.stderr, flush=True)
         return not self._is_terminating
-
-
-def _starts_own_ranks(environment: Mapping[str, str]) -> bool:
-    """Return True in a worker's pod under the launcher Command."""
-    workers = json.loads(environment.get(PREFIX + "SPEC", "{}")).get("workers", {})
-    return environment.get(PREFIX + "ROLE") == Role.WORKER and workers.get("launcher") == Launcher.COMMAND
 
 
 def _recorder(environment: Mapping[str, str], on_state: Callable[[RecordState], None]) -> "PodRecorder | None":

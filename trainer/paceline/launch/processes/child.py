@@ -103,8 +103,8 @@ class Child:
         for target in (*own, *self._scripts):
             tree.send(target, number)
 
-    def kill(self, why: str) -> None:
-        """Kill the process, its script and its process group, and record `why`.
+    def kill(self, why: str = "") -> None:
+        """Kill the process, its script and its process group, and record `why` unless its failure file says so.
 
         Unlike an exit after `signal`, this counts as a failure of the process.
         """

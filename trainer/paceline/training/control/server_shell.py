@@ -26,7 +26,7 @@ from paceline.training.control.checkpoint_controller import CheckpointController
 from paceline.training.control.gathering import Gathering
 from paceline.training.control.key_value_store import KeyValueStore, Operations, Requester
 from paceline.training.control.plane import ControlPlane
-from paceline.training.control.stalls.monitor import StallMonitor
+from paceline.training.control.stall_monitor import StallMonitor
 from paceline.training.control.termination import Termination
 from paceline_core.diagnosis import evidence
 from paceline_core.errors import PacelineError, PeerLost

@@ -55,7 +55,6 @@ from paceline.training.backends.unmodified import process_counts
 from paceline.training.backends.unmodified.backend import REDUCED_TWICE, UnmodifiedBackend
 from paceline.training.control.collectives.store_client import CallSite, StoreClient
 from paceline.training.control.own_process import OwnProcess, metrics_address
-from paceline.training.control.stalls.progress_watch import WorkerWatch
 from paceline.training.data.datasets import DataSet, DataSets
 from paceline.training.data.legacy_shard import legacy_batch_source
 from paceline.training.data.loader_kinds import batch_source
@@ -82,6 +81,7 @@ from paceline.training.worker.preemption import Preemption
 from paceline.training.worker.step_profiler import StepProfiler
 from paceline.training.worker.step_recorder import StepRecorder
 from paceline.training.worker.undistributed_optimizers import UndistributedOptimizers
+from paceline.training.worker.worker_watch import WorkerWatch
 from paceline_core.diagnosis.script_progress import Keeping
 from paceline_core.errors import BatchNeeded, PacelineError, UsageError, WeightsDiffer
 from paceline_core.lifecycle.launch import ProcessSettings

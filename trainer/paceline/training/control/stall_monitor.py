@@ -2,17 +2,18 @@
 
 A report takes this path:
 
-1. In each worker, the thread of `WorkerWatch` samples the training thread, and writes a line to a child process, the
-   idle reporter. Once the worker has been idle for half of the stall limit, the line holds an `IdleReport`.
-2. The idle reporter then connects to the control server, and sends REPORT frames. If the lines stop, because a call
-   holds the GIL or the worker is stopped, it writes the reports itself. It disconnects when the worker continues.
-3. The connection's thread keeps the latest report, in `serve`. A broken connection withdraws the report, and the idle
-   reporter connects again for its next one.
+1. In each worker, `WorkerWatch` samples the training thread, and appends a record to the worker's log. Once the worker
+   has been idle for half of the stall limit, the record holds an `IdleReport`.
+2. The `WorkerRelay` in the worker's supervisor then connects to the control server, and sends REPORT frames. If the
+   records stop, because a call holds the GIL or the worker is stopped, `FrozenRanks` writes the reports. The relay
+   disconnects when the worker continues.
+3. The connection's thread keeps the latest report, in `serve`. A broken connection withdraws the report, and the relay
+   connects again for its next one.
 4. The main thread passes the reports to the `StallTracker`, in `poll`, and logs its events. If the stall has timed out,
    it fails the attempt.
 
 Where the others continue without a hung worker, only that worker is ended. The answer to its next report then gives the
-reason, and its idle reporter records that and kills it, so that it is replaced.
+reason, and its supervisor records that and kills it, so that it is replaced.
 """
 
 import logging
@@ -22,11 +23,11 @@ from typing import Any
 
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind, Header
+from paceline.base.transport.messages import IdleAnswer
 from paceline.diagnosis.analysis.training_statistics import TrainingStatistics
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.tracker import Event, Stall, StallTracker
 from paceline.training.control.membership import Membership
-from paceline.training.control.stalls.messages import IdleAnswer
 from paceline_core.errors import WorkerHung
 from paceline_core.failures import stalls
 from paceline_core.failures.process import Process

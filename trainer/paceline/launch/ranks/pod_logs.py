@@ -4,11 +4,28 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from paceline.base.transport.messages import Message
 from paceline.diagnosis.observe import rank_logs
 from paceline.diagnosis.observe.log_reader import LogReader
-from paceline.diagnosis.observe.rank_logs import LogName
+from paceline.diagnosis.observe.rank_logs import LogEntry, LogName
 from paceline.diagnosis.observe.settings import Settings
-from paceline.launch.command.messages import Group, RankRecord
+from paceline_core.bounds import Count
+
+
+class Group(Message, frozen=True):
+    """One start of a pod's ranks. A launcher may restart the ranks, and each pod numbers these starts independently."""
+
+    number: Count
+    world_size: Count
+    is_independent: bool = False  # The ranks have no process group.
+
+
+class RankRecord(Message, frozen=True):
+    """One record of a rank's log."""
+
+    group: Group
+    rank: Count
+    record: LogEntry
 
 
 class PodLogs:

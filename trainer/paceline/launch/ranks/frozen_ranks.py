@@ -1,9 +1,10 @@
-"""Report for a pod's ranks that cannot report themselves, because a call holds the GIL or the process is stopped.
+"""Report for ranks that cannot report themselves, because a call holds the GIL or the process is stopped.
 
 Silence alone shows neither, because the thread that writes the records may have failed. So a rank counts as frozen only
 if its process is stopped or it has dumped its stacks, which it does only while that thread can write.
 """
 
+import math
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ DUMP_BYTES = 1 << 20
 @dataclass
 class _Rank:
     heard: float
+    idle: float  # The seconds without progress that it reported then.
     process: DumpTarget
     activity: WorkDetector
     worked: float  # When it was last heard, or showed activity.
@@ -44,6 +46,7 @@ class FrozenRanks:
         self._settings = settings
         self._seconds = seconds
         self._ranks: dict[int, _Rank] = {}
+        self._polled = math.inf
 
     @property
     def unseen(self) -> list[int]:
@@ -55,11 +58,20 @@ class FrozenRanks:
         if record.is_last:
             self._ranks.pop(rank, None)
         elif record.process is not None:
-            self._ranks[rank] = _Rank(now, record.process, WorkDetector(self._seconds / 4, record.process.pid), now)
+            activity = WorkDetector(self._seconds / 4, record.process.pid)
+            self._ranks[rank] = _Rank(now, record.idle.seconds if record.idle else 0.0, record.process, activity, now)
+
+    def silent(self, now: float) -> list[int]:
+        """Return the ranks whose last record is too old to show their state."""
+        return [rank for rank, each in self._ranks.items() if now >= each.heard + self._seconds]
 
     def reports(self, now: float) -> dict[int, IdleReport]:
         """Return a report for each frozen rank. The report of a stopped process has no stacks."""
-        silent = {rank: each for rank, each in self._ranks.items() if now >= each.heard + self._seconds}
+        if now >= self._polled + self._seconds:  # This process was paused, and probably the ranks with it.
+            for each in self._ranks.values():
+                each.heard = now if each.stacks is None else each.heard
+        self._polled = now
+        silent = {rank: self._ranks[rank] for rank in self.silent(now)}
         alive = {process.pid: process for process in tree.descendants()} if silent else {}
         silent = {rank: each for rank, each in silent.items() if each.process.pid in alive}
         self._dump({rank: each for rank, each in silent.items() if each.stacks is None})
@@ -72,8 +84,12 @@ class FrozenRanks:
         return {rank: self._report(each, now) for rank, each in silent.items() if not each.is_unseen}
 
     def _report(self, rank: _Rank, now: float) -> IdleReport:
-        idle, still = now - rank.heard, now - rank.worked
-        return IdleReport(idle, still, rank.stacks or (), None, native=True, frozen=True, node=self._settings.node)
+        idle = rank.idle + now - rank.heard
+        still = now - max(rank.heard, rank.worked)
+        stacks = rank.stacks or ()
+        native = rank.process.has_hidden_waits
+        waiting = own_stacks.is_waiting(stacks[0] if stacks else (), native)
+        return IdleReport(idle, still, stacks, waiting, native, True, None, self._settings.node, rank.process.timeout)
 
     def _dump(self, ranks: dict[int, _Rank]) -> None:
         folder = Path(self._settings.folder)
@@ -85,6 +101,6 @@ class FrozenRanks:
                 tree.send(each.process.receiver, own_stacks.DUMP_SIGNAL)
         time.sleep(DUMP_SECONDS if ranks else 0)
         for each in ranks.values():
-            pid, _, thread = each.process
+            pid, _, thread, *_ = each.process
             with suppress(OSError), rank_logs.dump_file(folder, pid).open(errors="replace") as file:
                 each.stacks = own_stacks.select(own_stacks.parse_dump(file.read(DUMP_BYTES)), thread)
