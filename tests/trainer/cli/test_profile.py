@@ -17,11 +17,11 @@ import yaml
 from paceline import cli
 from paceline.cli import profile_command
 from paceline.client import kubectl
+from paceline.diagnosis.observe import step_profiler
+from paceline.diagnosis.observe.step_profiler import StepProfiler
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.http_pages import serve
-from paceline.training.worker import step_profiler
-from paceline.training.worker.step_profiler import StepProfiler
 from paceline_core.lifecycle import signatures
 from paceline_core.modes import MODES
 from paceline_core.reporting import profiling

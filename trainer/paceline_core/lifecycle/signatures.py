@@ -6,10 +6,8 @@ get a key that is derived from it and serves only for profiles. A training with 
 
 import hmac
 
-from paceline_core.lifecycle.launch import PREFIX
-
-KEY_VARIABLE = PREFIX + "SIGNING_KEY"
-PROFILE_KEY_VARIABLE = PREFIX + "PROFILE_KEY"
+KEY_VARIABLE = "PACELINE_SIGNING_KEY"
+PROFILE_KEY_VARIABLE = "PACELINE_PROFILE_KEY"
 SECRET_ITEM = "signing.key"  # noqa: S105 - It names the key's entry in the Secret.
 LENGTH = 64  # Hexadecimal digits.
 NONCE_LENGTH = 16  # The random half of a profile's ID.

@@ -8,7 +8,7 @@ The client chooses a random ID that it signs (`signatures.profile_id`), and send
 * `id=ID` alone ends the request, and discards its trace.
 """
 
-from enum import StrEnum
+from paceline_core.backports import StrEnum
 
 PAGE = "profile"
 DEFAULT_STEPS = 5
@@ -16,6 +16,7 @@ MAX_STEPS = 100
 MAX_SECONDS = 30.0  # After this long, recording stops at the next step or evaluation batch.
 MAX_BYTES = 256 << 20
 PART_BYTES = 8 << 20
+REST_FACTOR = 10  # After a trace that took a worker 1 s to export, the next one waits for 10 s.
 ABANDONED_SECONDS = 60.0  # A request that has not been polled for this long is ended.
 
 

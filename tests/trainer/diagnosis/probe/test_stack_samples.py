@@ -16,6 +16,7 @@ import torch
 
 from paceline.diagnosis._torch import thread_stacks
 from paceline.diagnosis._torch.code_sites import StackReader
+from paceline.diagnosis.observe import step_profiler
 from paceline.diagnosis.probe import stack_rules, stack_sampler
 from paceline.diagnosis.probe.loader_samples import LoaderSamples
 from paceline.diagnosis.probe.phase_clock import PhaseClock, Step
@@ -24,7 +25,6 @@ from paceline.diagnosis.probe.stack_sampler import Sample, StackSampler
 from paceline.diagnosis.probe.timed_loaders import TimedLoaders
 from paceline.diagnosis.records.reported_samples import NAME_LENGTH, ReportedSamples
 from paceline.training.control.collectives.store_client import StoreClient
-from paceline.training.worker import step_profiler
 from paceline_core.diagnosis.findings import SourceLocation
 from paceline_core.diagnosis.measurements import Phase, Work
 from paceline_core.diagnosis.samples import Activity, CodeLine, Samples, Stack, StepPart

@@ -23,7 +23,7 @@ TOOLS = ("torch.utils.data", "torch.profiler", "torch.cuda.memory", "copy", "pic
 NOT_MODELS = ("torchmetrics", "torchvision.transforms", "kornia.augmentation")  # Although they are nn.Modules.
 # These modules wrap a model. Lightning calls a whole training step through one.
 WRAPPERS = ("torch.nn.parallel", "lightning", "pytorch_lightning")
-PROFILER = "paceline.training.worker.step_profiler"  # Whatever torch does below it is caused by `paceline profile`.
+PROFILER = "paceline.diagnosis.observe.step_profiler"  # Whatever torch does below it is caused by `paceline profile`.
 PLUMBING = (
     *("torch.nn.modules.module", "torch.utils._contextlib", "torch._compile", "torch._dynamo.eval_frame"),
     *("contextlib", "runpy"),

@@ -43,6 +43,7 @@ from paceline.base._torch import process_groups
 from paceline.base._torch.exit_code import Exits
 from paceline.base.parameters import trained_parameters
 from paceline.base.terminal import script_warnings
+from paceline.diagnosis.observe.step_profiler import StepProfiler
 from paceline.diagnosis.probe import failure
 from paceline.diagnosis.probe.phase_hooks import CAPTURED
 from paceline.diagnosis.probe.step_rows import LastStep
@@ -78,7 +79,6 @@ from paceline.training.worker.garbage_collection import ScheduledCollection
 from paceline.training.worker.gpu_check import GpuCheck
 from paceline.training.worker.gpu_driver import explain_hidden_gpu, explain_symmetric_memory
 from paceline.training.worker.preemption import Preemption
-from paceline.training.worker.step_profiler import StepProfiler
 from paceline.training.worker.step_recorder import StepRecorder
 from paceline.training.worker.undistributed_optimizers import UndistributedOptimizers
 from paceline.training.worker.worker_watch import WorkerWatch

@@ -1,4 +1,6 @@
-"""The worker's side of `paceline profile`: record the next steps with torch.profiler, and serve the trace."""
+"""The rank's side of `paceline profile`: record the next steps with torch.profiler, and serve the trace."""
+
+from __future__ import annotations
 
 import base64
 import gzip
@@ -19,8 +21,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from paceline.base._torch.module_hooks import never_compiled
-from paceline.diagnosis.telemetry.http_pages import REST_FACTOR
-from paceline.training._torch import profiler as torch_profiler
+from paceline.diagnosis._torch import profiler as torch_profiler
 from paceline_core.errors import UsageError
 from paceline_core.lifecycle import signatures
 from paceline_core.reporting import profiling
@@ -67,7 +68,7 @@ class _Recording:
 class StepProfiler:
     """The profiler of one worker, which serves one request at a time.
 
-    HTTP threads call `answer`. The training thread calls `step_ended` and `close`, and does all the recording. A timer
+    Other threads call `answer`. The training thread calls `step_ended` and `close`, and does all the recording. A timer
     thread calls `_mark_overdue`. No error of the profiler reaches the script. With a `key`, it serves only the
     requests whose ID is signed with it.
     """
@@ -191,7 +192,7 @@ class StepProfiler:
                 self._publish(request, _export(recording.profiler))
         except Exception as error:
             _fail(request, error)
-        self._rests_until = self._clock() + REST_FACTOR * (self._clock() - began)
+        self._rests_until = self._clock() + profiling.REST_FACTOR * (self._clock() - began)
 
     def _publish(self, request: _Request, trace: BinaryIO) -> None:
         with self._lock:
