@@ -129,6 +129,7 @@ TESTED_SEPARATELY = {  # each has a test of its own below
     ("base/transport/process_port.py", "self._hold"),  # in test_membership.py, as the next
     ("training/control/membership.py", "self._await_end"),
     ("diagnosis/observe/log_thread.py", "self._write"),  # in test_stalls.py and observe/test_command.py
+    ("diagnosis/observe/rank_pages.py", "_serve"),  # in command/test_rank_pages.py
     ("launch/ranks/worker_relay.py", "relay.run"),  # in test_worker_relay.py
     ("training/worker/garbage_collection.py", "self._watch"),  # in test_garbage_collection.py
     ("diagnosis/probe/stack_sampler.py", "self._run"),  # in test_stack_samples.py, as the next

@@ -14,7 +14,7 @@ from rich.console import Console
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
 from paceline.cli import trace_command
-from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
+from paceline.diagnosis.reports.sources.training_source import POD, WORKER, PageSource, TrainingSource
 from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle import signatures
@@ -22,7 +22,6 @@ from paceline_core.reporting import profiling
 from paceline_core.reporting.profiling import ProfileState
 
 POLL_SECONDS = 0.25
-WORKER = "worker-"
 GZIP = 16 + zlib.MAX_WBITS
 PROGRESS = {
     ProfileState.RESTING: "waiting, because it has just been profiled",
@@ -74,14 +73,19 @@ def profile(source: TrainingSource, worker: str, steps: int, timeout: int, outpu
 
 
 def _find_worker(source: TrainingSource, worker: str) -> PageSource:
-    """Return the worker with this name or rank."""
-    workers = [process for process in source.processes(profiling.PAGE) if process.replica.startswith(WORKER)]
+    """Return the worker with this name or rank. Raises SpecError."""
+    processes = source.processes(profiling.PAGE)
+    workers = [process for process in processes if process.replica.startswith(WORKER)]
     found = next((process for process in workers if process.replica in (worker, WORKER + worker)), None)
-    if found is None:
-        raise SpecError(
-            [f"{source.name}: has no worker {worker}; name one from {WORKER}0 to {WORKER}{len(workers) - 1}"]
-        )
-    return found
+    if found is not None:
+        return found
+    for pod in (process for process in processes if process.replica.startswith(POD)):
+        try:
+            pod.fetch()
+        except SpecError as error:  # The worker may be one of its ranks.
+            raise SpecError([f"{source.name}: {pod.replica}: {error}"]) from None
+    hint = f"name one from {workers[0].replica} to {workers[-1].replica}" if workers else "no rank is training"
+    raise SpecError([f"{source.name}: has no worker {worker}; {hint}"])
 
 
 class _ProfileRequest:

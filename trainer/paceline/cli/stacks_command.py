@@ -4,14 +4,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
-from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
+from paceline.diagnosis.reports.sources.training_source import CONCURRENCY, WORKER, PageSource, TrainingSource
 from paceline.diagnosis.stalls import stacks
 from paceline.diagnosis.stalls.stacks import Stacks
 from paceline_core.errors import SpecError
 
-CONCURRENCY = 16
 SHOWN = 5  # Maximum number of problems to print.
-WORKER = "worker-"
 
 
 def print_stacks(source: TrainingSource) -> None:

@@ -14,10 +14,9 @@ from paceline.base.files import private_writing
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import printable
 from paceline.cli.trace_events import MAX_EVENTS, MergedTrace, TraceAnswer, timeline
-from paceline.diagnosis.reports.sources.training_source import PageSource, TrainingSource
+from paceline.diagnosis.reports.sources.training_source import CONCURRENCY, PageSource, TrainingSource
 from paceline_core.errors import SpecError
 
-CONCURRENCY = 16  # Concurrent trace requests.
 SHOWN = 5  # Maximum number of problems to print.
 HOW_TO_OPEN = "open it in https://ui.perfetto.dev (the file stays on this machine) or in chrome://tracing"
 

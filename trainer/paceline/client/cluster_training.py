@@ -13,7 +13,7 @@ from pydantic import Field, ValidationError
 from paceline.client.kubectl import SECONDS, Kubectl, KubectlError
 from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.reports.sources import local_process
-from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, check_page
+from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, with_ranks
 from paceline.diagnosis.reports.status_answer import Answer, Clean
 from paceline_core.diagnosis.attempt_progress import StepOrigin
 from paceline_core.errors import SpecError
@@ -124,12 +124,12 @@ class ClusterTraining:
             what = page.removesuffix("s") + "s"
             raise SpecError([f"{self.name}: has ended ({resource.phase}), so its {what} are no longer available"])
         spec = validation.training(body).spec
-        check_page(self.name, spec, page)
         key = self._profile_key(body["metadata"].get("uid", "")) if page == profiling.PAGE else ""
-        return [
+        processes = [
             PageSource(f"{role}-{ordinal}", self._page(spec, role, ordinal, page), key)
             for role, ordinal in replicas(spec)
         ]
+        return with_ranks(spec, page, processes)
 
     def _profile_key(self, uid: str) -> str:
         """Return the key for profiles, or "" if the Secret is missing or forbidden. A worker that needs it says so."""

@@ -6,6 +6,8 @@ The client chooses a random ID that it signs (`signatures.profile_id`), and send
   far, the worker's last `step`, an `error` if it has failed, and the number of the trace's `parts` once it is done.
 * `id=ID&part=N` fetches one part of the trace, as `data`: gzipped, and then in base64.
 * `id=ID` alone ends the request, and discards its trace.
+
+Under the launcher Command, the page is the pod's, and each query begins with `rank=R&`.
 """
 
 from paceline_core.backports import StrEnum

@@ -73,7 +73,7 @@ def test_ranks_of_two_pods_are_measured_although_the_command_replaces_pythonpath
         try:
             eventually(lambda: len(list(tmp_path.glob("paused-*"))) == 4 or process.poll() is not None)
             eventually(lambda: re.search("(?s)^workers 0-3.* in pause", paceline(tmp_path, "stacks", "run").stdout))
-            assert "needs Paceline's own launcher" in paceline(tmp_path, "profile", "run").stderr
+            assert "4 processes" in paceline(tmp_path, "trace", "run").stdout
         finally:
             (tmp_path / "continue").touch()
         output, _ = process.communicate()

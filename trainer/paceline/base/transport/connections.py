@@ -72,7 +72,7 @@ CONNECTIONS = {
         ConnectionKind("idle", WORKER, frozenset({FrameKind.REPORT}), most=4),  # From a worker's supervisor.
         ConnectionKind("launcher", WORKER, frozenset(), most=4),  # It says that a worker has started a second one.
         # With the launcher Command, a pod passes on its ranks' reports.
-        ConnectionKind("ranks", WORKER, frozenset({FrameKind.REPORT, FrameKind.LEAVE}), most=4),
+        ConnectionKind("ranks", WORKER, frozenset({FrameKind.REPORT, FrameKind.CLOCK, FrameKind.LEAVE}), most=4),
         ConnectionKind("orders", SERVER, frozenset(), most=16, least=1),  # The follower only receives.
         ConnectionKind(
             "arrivals",

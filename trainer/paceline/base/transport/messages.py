@@ -45,6 +45,12 @@ class IdleAnswer(Message, frozen=True):
     exit: str | None
 
 
+class ServerTime(Message, frozen=True):
+    """The answer to CLOCK, as Unix time."""
+
+    time: float
+
+
 class JournalPart(Message, frozen=True):
     """Some of the entries that a worker sends to a replacement coordinator, and whether more follow."""
 

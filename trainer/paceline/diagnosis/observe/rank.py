@@ -23,12 +23,13 @@ from paceline.base._torch import device as devices
 from paceline.base._torch.exit_code import Exits
 from paceline.base.terminal import script_warnings
 from paceline.diagnosis._torch import collective_waits, thread_stacks
-from paceline.diagnosis.observe import exception_notes, rank_logs
+from paceline.diagnosis.observe import exception_notes, rank_logs, rank_pages
 from paceline.diagnosis.observe.collective_notes import CollectiveNote
 from paceline.diagnosis.observe.log_thread import LogThread
 from paceline.diagnosis.observe.rank_logs import RECORD_STEPS, LogEntry, LogName, LogWriter
 from paceline.diagnosis.observe.settings import VARIABLE, Settings
 from paceline.diagnosis.observe.start_watch import StartWatch
+from paceline.diagnosis.observe.step_profiler import StepProfiler
 from paceline.diagnosis.probe import failure, forward_calls
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.phase_hooks import PhaseHooks
@@ -71,7 +72,8 @@ class ObservedRank:
         neighbours = os.environ.get("LOCAL_WORLD_SIZE", "")
         self._node = self._settings.node or platform.node()
         self.machine = MachineState(self._node, max(1, int(neighbours)) if neighbours.isdigit() else 1)
-        self._probe = Probe.on(self.machine, (), self._settings.samples_stacks)
+        self._profiler = StepProfiler(key=self._settings.profile_key)
+        self._probe = Probe.on(self.machine, (self._profiler.step_ended,), self._settings.samples_stacks)
         self.rank: int | None = None  # In its process group, once it trains in one.
         self._steps = 0
         self._optimizer_calls = 0
@@ -110,6 +112,7 @@ class ObservedRank:
         self._training_thread = threading.get_ident()
         limit = min(self._settings.stall_seconds, stalls.notice(self._settings.stall_timeout or math.inf))
         self._watch = IdleWatch(phase_hooks.clock, probe.sampler.loaders, self._node, min(IDLE_SECONDS, limit / 2))
+        self._port = rank_pages.serve(probe.trace, self._profiler) if self._settings.is_supervised else 0
         may_dump = bool(self._settings.stall_timeout)
         self._log = LogThread(self, self._folder, may_dump, probe.progress.wake, NOT_MEASURED.format(rank))
         self._log.start()
@@ -195,14 +198,17 @@ class ObservedRank:
             self._place = self._previous_attempt, self._name
         self._place = self._place or rank_logs.join_others(self._folder, self._name.observer)
         writer = LogWriter(self._folder, *self._place)
+        self._probe.trace.replica = f"worker-{self._place[1].rank}"
         # Only now do processes without a group know which of them is the first.
         if self._place[1].rank == 0 and versions.is_newer_than_tested(torch.__version__):
             script_warnings.warn("%s", versions.untested_warning(torch.__version__))
         return writer
 
     def log_ended(self) -> None:
-        """Stop sampling stacks."""
+        """Stop sampling stacks, and write the trace."""
         self._probe.sampler.stop()
+        with suppress(OSError):  # The trace is only informational.
+            self._probe.trace.write(self._settings.output)
 
     def take_records(self, is_last: bool) -> Iterator[LogEntry]:
         """Yield the measurements since the last call, with the rank's state."""
@@ -220,7 +226,7 @@ class ObservedRank:
         software, gpu = (self._software, self._gpu) if facts else (None, None)
         process = self._log.dump_target(thread, True, timeout)
         record = LogEntry(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
-        yield replace(record, is_blocked=self._watch.is_blocked)
+        yield replace(record, is_blocked=self._watch.is_blocked, port=self._port)
         for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
             yield LogEntry(steps[first : first + RECORD_STEPS])
         if is_last:
@@ -235,6 +241,7 @@ class ObservedRank:
         error = getattr(sys, "last_value", None) or exits.failed()
         with suppress(Exception):  # The error's __str__ may fail.
             self._failure = None if error is None else failure.end_of(error)
+        self._profiler.close()
         self._probe.script_ended(self._failure)
         self._log.end()
 

@@ -59,6 +59,7 @@ class LogEntry:
     gpu: str | None = None  # The UUID of its GPU, in the records that have `software`.
     process: DumpTarget | None = None  # Only if its supervisor may end a hang.
     is_blocked: bool = False  # It waits for other ranks, and has made no progress since its last record.
+    port: int = 0  # That of a supervised rank's pages; see `rank_pages.py`.
 
 
 class LogName(NamedTuple):

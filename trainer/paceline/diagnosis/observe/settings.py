@@ -32,6 +32,8 @@ class Settings:
     is_supervised: bool = False  # A rank may end its own process, because a restart follows. Otherwise it only reports.
     stall_timeout: float | None = None  # `runPolicy.stallTimeoutSeconds`.
     probe_file: str = ""  # The local file in which processes say why they cannot be measured.
+    profile_key: str = ""  # It signs the requests for a supervised rank's profile.
+    output: str | None = None  # The run folder, to which a rank writes its trace at its end.
 
     @property
     def collective_notes(self) -> str:

@@ -13,6 +13,7 @@ import msgspec
 
 from paceline.base import json_text
 from paceline.base.files import private_writing
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import FrameKind, Header
 from paceline.diagnosis.analysis import step_log
@@ -133,7 +134,10 @@ class CommandCoordinator:
 
     def _take_reports(self, channel: Channel, pod: int) -> None:
         channel.reply(FrameKind.READY)
-        while (header := channel.header(idle=True)).kind is FrameKind.REPORT:
+        while (header := channel.header(idle=True)).kind is not FrameKind.LEAVE:
+            if header.kind is FrameKind.CLOCK:
+                control_link.answer_clock(channel, header)
+                continue
             report = channel.message(header, RanksMessage)
             if report.wants_verdict:
                 channel.reply(FrameKind.VALUE, self._job.verdict())

@@ -1,4 +1,4 @@
-"""Pass the records of a pod's ranks to the coordinator, and serve their metrics and stacks.
+"""Pass the records of a pod's ranks to the coordinator, and serve their metrics, stacks, traces and profiles.
 
 The ranks append to logs in a private folder of the pod, as they do under `paceline observe`. In each period, the
 relay's thread reads those, and sends what is new on one connection:
@@ -6,13 +6,14 @@ relay's thread reads those, and sends what is new on one connection:
 1. A REPORT frame holds one record, the reason why the pod is not measured, or the processes that are still starting.
    It gets no reply. With a stall timeout, the period's last one asks for a verdict, which may say that the job hangs.
    A pod that is a witness of the training's record also asks for the coordinator's files; see `record_files.py`.
+   Now and then, CLOCK frames compare the two clocks, for the traces.
 2. When the command has ended, the last records are followed by LEAVE, which holds the command's end.
 3. The coordinator replies to LEAVE with its explanation of the job's failure, if it has one, and `finish` returns that.
 
 The command never waits for the coordinator. Without one, the relay keeps the newest `BACKLOG` records, and tries to
 connect in each period. Older records are lost, and so are those that were on their way when a connection broke. The
 reason and the starting processes are sent again on a new connection. LEAVE is repeated until it gets its reply, or
-until `finish` gives up and returns no explanation. The pod's own metrics and stacks need no coordinator.
+until `finish` gives up and returns no explanation. The pod's own pages need no coordinator.
 """
 
 import threading
@@ -37,6 +38,7 @@ from paceline.diagnosis.observe.settings import Settings
 from paceline.diagnosis.observe.start_files import StartRecord
 from paceline.diagnosis.telemetry import http_pages
 from paceline.diagnosis.telemetry.metrics import DETAILED, Instruments
+from paceline.launch.command.forwarded_pages import ForwardedPages
 from paceline.launch.command.messages import MAX_STARTING, JobVerdict, RanksMessage
 from paceline.launch.command.record_files import RecordFiles
 from paceline.launch.processes import tree
@@ -78,6 +80,8 @@ class Relay:
         self._group: Group | None = None
         self._stacks: dict[int, tuple[float, Any]] = {}  # By rank, with the time at which they were read.
         self._blocked: dict[int, bool] = {}  # By rank, for those that have not ended.
+        self._pages = ForwardedPages()
+        self._compare_at = 0.0
         self._unsent = deque[RanksMessage](maxlen=BACKLOG)
         self._channel: Channel | None = None
         self._record_files = RecordFiles(launch)
@@ -131,7 +135,8 @@ class Relay:
             _warn(f"the command continues without being measured: {error!r}")
 
     def _serve(self) -> None:
-        http_pages.serve_if_free(self._launch.metrics, self._metrics, {"/stacks": self._current_stacks})
+        pages = {"/stacks": self._current_stacks}
+        http_pages.serve_if_free(self._launch.metrics, self._metrics, pages, self._pages.actions())
 
     def _current_stacks(self) -> dict[str, Any]:
         oldest = time.monotonic() - FRESH_SECONDS
@@ -168,10 +173,13 @@ class Relay:
         if record.is_last:
             self._stacks.pop(rank, None)
             self._blocked.pop(rank, None)
+            self._pages.ports.pop(rank, None)
         elif record.stacks is not None:
             self._blocked[rank] = record.is_blocked
             self._stacks[rank] = time.monotonic(), record.stacks
-        self._unsent.append(RanksMessage(RankRecord(measured.group, rank, replace(record, stacks=None))))
+        if record.port:
+            self._pages.ports[rank] = record.port
+        self._unsent.append(RanksMessage(RankRecord(measured.group, rank, replace(record, stacks=None, process=None))))
 
     def _begin(self, group: Group) -> RankMetrics:
         """Reset the state for a new start of the ranks, and return its newly registered metrics."""
@@ -184,6 +192,7 @@ class Relay:
             self._frozen = FrozenRanks(self._settings, max(FRESH_SECONDS, stalls.notice(timeout)))
         self._stacks = {}
         self._blocked = {}
+        self._pages.ports = {}
         self.ends = {}
         self._early_until = time.monotonic() + EARLY_SECONDS
         return exported
@@ -230,6 +239,9 @@ class Relay:
                 self._channel.send_json(control_link.header(self._launch, FrameKind.LEAVE), RanksMessage(end=end))
                 self._verdict = self._channel.message(self._channel.expect(FrameKind.VALUE), JobVerdict)
                 self._close()
+            elif time.monotonic() >= self._compare_at:
+                self._compare_at = time.monotonic() + control_link.CLOCK_SECONDS
+                self._pages.offset = control_link.clock_offset(self._launch, self._channel)
         except (PacelineError, EOFError):
             self._close()
 

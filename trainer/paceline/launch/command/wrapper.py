@@ -31,6 +31,7 @@ from paceline.launch.processes.output import Output, RawStream
 from paceline.launch.processes.signals import FORWARDED, PEER_LOST, STOP_SIGNALS, cannot_run
 from paceline_core.failures import stalls
 from paceline_core.lifecycle.launch import LAUNCHER, PREFIX, ProcessSettings
+from paceline_core.lifecycle.signatures import PROFILE_KEY_VARIABLE
 from paceline_core.manifest.launcher import Launcher
 
 # The longest waits for the coordinator after the command has ended. It may be gone if this pod is terminating.
@@ -74,6 +75,8 @@ def _run_measured(words: Sequence[str], environment: dict[str, str], launch: Pro
         node=launch.node,
         is_supervised=True,
         stall_timeout=launch.spec.run_policy.stall_timeout_seconds,
+        profile_key=environment.get(PROFILE_KEY_VARIABLE, ""),
+        output=launch.output,
     )
     probe_file = folder / "probe"
     variables = settings.to_environment() | {startup.PROBE_FILE: str(probe_file)}

@@ -7,7 +7,7 @@ server's reply to each:
 1. REPORT, with the steps and values since the last one. The step from which the worker has resumed goes first.
 2. SNAPSHOT, with the worker's state for a checkpoint. Queuing one, or calling `resumed_at`, starts a period at once.
 3. KEPT, with the newest snapshot for a replacement. It is also sent between periods, as soon as it is queued.
-4. CLOCK, every `CLOCK_SECONDS`, to compare the clocks.
+4. CLOCK, now and then, to compare the clocks.
 
 `leave` stops the thread, sends the remaining reports and checkpoint snapshots, and ends with LEAVE. `abort` sends the
 same within a time limit, but no LEAVE, so that a failed worker never counts as finished.
@@ -24,24 +24,24 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from paceline.base._torch.device import beside_captures
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, SUPERSEDES, FrameKind, Header, to_json
 from paceline.base.transport.messages import Message
 from paceline.diagnosis.probe.reporter import Reporter
 from paceline.training.control.journal import journal
-from paceline.training.control.messages import Checksums, Leave, ServerTime, StepsReport
+from paceline.training.control.messages import Checksums, Leave, StepsReport
 from paceline.training.control.own_process import is_whole_replica
 from paceline.training.control.report_connection import ReportConnection
 from paceline.training.model.signature import Signature
 from paceline_core.errors import PacelineError, Unreachable
 from paceline_core.lifecycle.launch import ProcessSettings
 
-# The interval between clock comparisons, and the round trips in each.
-CLOCK_SECONDS = 30.0
-CLOCK_TRIES = 5
 CONNECTED_SECONDS = 1.0  # The interval between checks of the connection.
 MAX_ROWS = 5000  # Per frame.
 MAX_UNSENT = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
@@ -60,7 +60,7 @@ class ControlClient:
     def __init__(
         self, launch: ProcessSettings, signature: Signature, reporter: Reporter, compared: Callable[[float], None]
     ) -> None:
-        self._server = launch.control_server
+        self._launch = launch
         self._reporter = reporter
         self._compared = compared
         self._journal = journal(launch)
@@ -190,7 +190,7 @@ class ControlClient:
         except Exception as error:
             if str(error) != self._last_warning:
                 self._last_warning = str(error)
-                log.warning("some steps could not be reported to %s: %r", self._server, error)
+                log.warning("some steps could not be reported to %s: %r", self._launch.control_server, error)
 
     def _send_everything(self) -> None:
         self._try(lambda: self._flush(everything=True))
@@ -276,20 +276,7 @@ class ControlClient:
         return bytes(channel.bytes(header)), header.kind is FrameKind.KEPT
 
     def _compare_clocks(self) -> None:
-        """Measure the server's clock offset from the fastest of several round trips, as NTP does."""
-        if not self._connection.is_open or time.monotonic() < self._compare_at:
-            return
-        self._compare_at = time.monotonic() + CLOCK_SECONDS
-        try:
-            found = self._connection.exchange_once(lambda channel: [self._ping(channel) for _ in range(CLOCK_TRIES)])
-        except (PacelineError, EOFError):
-            return  # The next report reconnects.
-        self._compared(min(found)[1])
-
-    def _ping(self, channel: Channel) -> tuple[float, float]:
-        """Return the duration of one round trip, and the clock offset that it shows."""
-        sent = time.time()
-        channel.send_json(self._connection.header(FrameKind.CLOCK), Message())
-        server_time = channel.message(channel.expect(FrameKind.VALUE), ServerTime).time
-        answered = time.time()
-        return answered - sent, server_time - (sent + answered) / 2
+        if self._connection.is_open and time.monotonic() >= self._compare_at:
+            self._compare_at = time.monotonic() + control_link.CLOCK_SECONDS
+            with suppress(PacelineError, EOFError):  # The next report reconnects.
+                self._compared(self._connection.exchange_once(partial(control_link.clock_offset, self._launch)))

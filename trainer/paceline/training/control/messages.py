@@ -66,12 +66,6 @@ class Leave(Message, frozen=True):
     steps: Count | None = None  # None in a ring, whose workers cannot end early.
 
 
-class ServerTime(Message, frozen=True):
-    """The answer to CLOCK, as Unix time."""
-
-    time: float
-
-
 class RingInquiry(Message, frozen=True):
     """The coordinator's question whether a worker waits for the others, or its notice that a ring is broken."""
 

@@ -23,11 +23,11 @@ Snapshots and report numbers are kept by worker, so they outlive a connection. A
 import mmap
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from paceline.base.terminal.text import printable
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline.base.transport.messages import parse
@@ -37,7 +37,7 @@ from paceline.training.checkpoint.storage.checkpoint_folder import reason
 from paceline.training.control import divergence, worker_loss
 from paceline.training.control.checkpoint_controller import CheckpointController
 from paceline.training.control.checksum_comparison import ChecksumComparison
-from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, ReportHello, ServerTime, StepsReport
+from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, ReportHello, StepsReport
 from paceline.training.control.plane import ControlPlane
 from paceline.training.control.snapshot_store import ANY
 from paceline.training.control.worker_loss import Admission
@@ -151,8 +151,7 @@ class ReportServer:
                 case FrameKind.LEAVE:
                     self._take_leave(channel, header, channel.message(header, Leave))
                 case FrameKind.CLOCK:
-                    channel.json(header)
-                    channel.reply(FrameKind.VALUE, ServerTime(time.time()))
+                    control_link.answer_clock(channel, header)
                 case _:
                     channel.json(header)  # A journal that this server did not request.
 

@@ -20,7 +20,7 @@ from paceline.diagnosis.reports.code_profile import CodeProfile, CodeView
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.reports.sources.endpoints import Endpoints
 from paceline.diagnosis.reports.sources.observed_run import ObservedFile
-from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, check_page
+from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, with_ranks
 from paceline.diagnosis.reports.story import run_story
 from paceline_core.diagnosis.evidence import FILE as EVIDENCE
 from paceline_core.diagnosis.evidence import Evidence
@@ -143,17 +143,15 @@ class Run:
 
     def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return the processes, whose pages come over HTTP during the run. Traces come from files after it."""
-        spec = None
-        with suppress(SpecError):  # The pages do not need a manifest that this version can read.
-            spec = self.training().spec
-        if spec is not None:
-            check_page(self.name, spec, page)
         if self.is_active():
             endpoints = self._endpoints()
             urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in endpoints.metrics.items()}
-            return [
+            processes = [
                 PageSource(name, partial(local_process.get, url), endpoints.profile_key) for name, url in urls.items()
             ]
+            with suppress(SpecError):  # The pages do not need a manifest that this version can read.
+                return with_ranks(self.training().spec, page, processes)
+            return processes
         if page != "trace":
             hint = "; its logs show those of any stall" if page == "stacks" else ""
             raise SpecError([f"{self.name}: is not running, so it has no {page}{hint}"])

@@ -1,14 +1,19 @@
 """The interface for reading a training's current state and its processes' pages."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from paceline_core.errors import SpecError
-from paceline_core.manifest.launcher import COMMAND
 from paceline_core.spec import TrainingSpec
 from paceline_core.status import GoodputStatus, Status
+
+CONCURRENCY = 16  # Requests for pages at a time.
+WORKER = "worker-"
+POD = "the pod of "
 
 
 @dataclass(frozen=True)
@@ -36,10 +41,27 @@ class PageSource:
     profile_key: str = ""
 
 
-def check_page(name: str, spec: TrainingSpec, page: str) -> None:
-    """Raise SpecError if the processes of this training never have that page."""
-    if spec.runs_command and page != "stacks":
-        raise SpecError([f"{name}: has no {page}, which needs Paceline's own launcher instead of {COMMAND}"])
+def with_ranks(spec: TrainingSpec, page: str, processes: Sequence[PageSource]) -> Sequence[PageSource]:
+    """Return the processes that have a page. A command's pods stand for their ranks, except with /stacks.
+
+    A pod that does not list its ranks stays, so that the caller reports its error.
+    """
+    if not spec.runs_command or page == "stacks":
+        return processes
+    pods = [process for process in processes if process.replica.startswith(WORKER)]
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        return [rank for ranks in pool.map(_ranks_of, pods) for rank in ranks]
+
+
+def _ranks_of(pod: PageSource) -> list[PageSource]:
+    def fetch(rank: int, query: str = "") -> Any:
+        return pod.fetch(query=f"rank={rank}&{query}".rstrip("&"))
+
+    try:
+        ranks = [int(rank) for rank in pod.fetch()["ranks"]]
+    except (SpecError, KeyError, TypeError, ValueError):
+        return [replace(pod, replica=f"{POD}{pod.replica}")]
+    return [PageSource(f"{WORKER}{rank}", partial(fetch, rank), pod.profile_key) for rank in ranks]
 
 
 class TrainingSource(Protocol):
