@@ -10,12 +10,13 @@ import torch
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families as parse
 
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.probe.phase_clock import Step
 from paceline.diagnosis.probe.step_rows import LastStep, StepReports, StepRow
 from paceline.diagnosis.records.reported_step import MAX_OPTIMIZERS, OptimizerStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline.diagnosis.telemetry.step_metrics import StepMetrics
+from paceline.training.control.worker_metrics import WorkerMetrics
 from paceline_core.diagnosis.attribution import PHASES
 from paceline_core.reporting.metric_series import MetricKind
 from paceline_core.spec import Level
@@ -41,10 +42,10 @@ def value(instruments: Instruments, name: str, **labels: str) -> float:
 
 def recorded(level: Level, *rows: StepRow) -> Instruments:
     instruments = metrics.of_worker("t", 3, level)
-    step_metrics = StepMetrics(instruments, torch.device("cpu"), 80)
+    worker_metrics = WorkerMetrics(instruments, torch.device("cpu"), 80)
     rows = rows or (row(),)
     assert all(each.settle() for each in rows)
-    step_metrics.export_steps(rows, StepReports(torch.device("cpu")).steps(rows))
+    worker_metrics.add(LogEntry(StepReports(torch.device("cpu")).steps(rows)), rows)
     instruments.set(metrics.INFO, 1, "cpu", "gloo", "2.13", "0.1", "node", "")
     return instruments
 

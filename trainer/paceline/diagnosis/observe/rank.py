@@ -225,10 +225,8 @@ class ObservedRank:
         stacks = own_stacks.select(thread_stacks.of_all_threads(), thread) if self._settings.is_private else None
         software, gpu = (self._software, self._gpu) if facts else (None, None)
         process = self._log.dump_target(thread, True, timeout)
-        record = LogEntry(steps[:RECORD_STEPS], facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
-        yield replace(record, is_blocked=self._watch.is_blocked, port=self._port)
-        for first in range(RECORD_STEPS, len(steps), RECORD_STEPS):
-            yield LogEntry(steps[first : first + RECORD_STEPS])
+        record = LogEntry(steps, facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
+        yield from replace(record, is_blocked=self._watch.is_blocked, port=self._port).split(RECORD_STEPS)
         if is_last:
             end = self._failure
             if end is not None and end.is_victim:

@@ -13,7 +13,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -60,6 +60,12 @@ class LogEntry:
     process: DumpTarget | None = None  # Only if its supervisor may end a hang.
     is_blocked: bool = False  # It waits for other ranks, and has made no progress since its last record.
     port: int = 0  # That of a supervised rank's pages; see `rank_pages.py`.
+
+    def split(self, most_steps: int) -> list[LogEntry]:
+        """Return records with at most `most_steps` steps each. The first has all other fields."""
+        starts = range(most_steps, len(self.steps), most_steps)
+        rest = (LogEntry(self.steps[first : first + most_steps]) for first in starts)
+        return [replace(self, steps=self.steps[:most_steps]), *rest]
 
 
 class LogName(NamedTuple):

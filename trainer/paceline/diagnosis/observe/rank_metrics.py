@@ -22,10 +22,15 @@ class RankMetrics:
         if rank not in self._of_rank:
             self._of_rank[rank] = self.instruments.labeled(self._training, str(rank))
         instruments = self._of_rank[rank]
-        metrics.count_steps(instruments, record.steps, self.first_step or 0)
+        count_record(instruments, record, self.first_step or 0)
         instruments.add(metrics.SAMPLES, sum(step.samples for step in record.steps))
         if record.facts is not None and record.software is not None:
             labels = *record.software, __version__, record.facts.node or "", record.gpu or ""
             instruments.set(metrics.INFO, 1, *map(printable, labels))
-            if record.facts.throttled is not None:
-                instruments.set(metrics.THROTTLED, record.facts.throttled)
+
+
+def count_record(instruments: Instruments, record: LogEntry, first_step: int = 0) -> None:
+    """Add a record to the metrics that a rank has under every launcher. Its steps count from `first_step`."""
+    metrics.count_steps(instruments, record.steps, first_step)
+    if record.facts is not None and record.facts.throttled is not None:
+        instruments.set(metrics.THROTTLED, record.facts.throttled)

@@ -34,7 +34,7 @@ from paceline.diagnosis.probe.script_calls import ScriptCalls
 from paceline.diagnosis.probe.stack_sampler import StackSampler
 from paceline.diagnosis.probe.step_load import StepLoad
 from paceline.diagnosis.probe.step_losses import StepLosses
-from paceline.diagnosis.probe.step_rows import StepExporter, StepReports
+from paceline.diagnosis.probe.step_rows import StepReports
 from paceline.diagnosis.probe.timed_loaders import TimedLoaders
 from paceline_core.diagnosis import samples
 from paceline_core.diagnosis.health import WeightChecks
@@ -107,20 +107,13 @@ class Probe:
             ),
         )
 
-    def reporter(
-        self,
-        device: torch.device,
-        total_steps: int | None = None,
-        exporter: StepExporter | None = None,
-        period: float = SHORT_PERIOD,
-    ) -> Reporter:
+    def reporter(self, device: torch.device, total_steps: int | None = None, period: float = SHORT_PERIOD) -> Reporter:
         """Create the queue for the steps of a model on `device`, which is emptied every `period` seconds."""
         software.note(device)
         reports = StepReports(device, (self.sampler, SampleTotals(self.sample_limit)), self.evidence.periods)
         memory = MemoryWatch(device)
         return Reporter(
             reports,
-            exporter or StepExporter(),
             period,
             total_steps,
             partial(self._read_facts, device, reports, memory),

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from paceline.base.json_text import Number
 from paceline.diagnosis.probe.progress_watch import ProgressWatch
 from paceline.diagnosis.probe.reported_values import ReportedValues
-from paceline.diagnosis.probe.step_rows import StepExporter, StepReports, StepRow
+from paceline.diagnosis.probe.step_rows import StepReports, StepRow
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis.measurements import WorkerFacts
@@ -41,14 +41,13 @@ class TotalCorrection:
 class Reporter:
     """A queue of steps and reported values.
 
-    The training thread adds to it, and the control client's thread calls `take` once in each `period`. A value may be a
+    The training thread adds to it, and another thread calls `take` once in each `period`. A value may be a
     tensor on a GPU. It is read in `take`, so the training loop does not wait for it.
     """
 
     def __init__(
         self,
         reports: StepReports,
-        exporter: StepExporter,
         period: float,
         total_steps: int | None,
         describe: Callable[[bool], WorkerFacts],  # It gets True for the last report.
@@ -59,13 +58,13 @@ class Reporter:
     ) -> None:
         self.has_evidence = has_evidence  # It is worth a report even without a step, as in a hang.
         self.progress = progress  # Its news should be reported at once.
+        self.taken: Sequence[StepRow] = ()  # The rows of the steps that `take` has returned last.
         self._read_memory = read_memory
         self._describe = describe
         self.period = period
         self._declared_steps = total_steps
         self._correction = correction
         self._reports = reports
-        self._exporter = exporter
         self._lock = threading.Lock()
         self._rows: list[StepRow] = []
         self._values: dict[str, Any] = {}
@@ -130,25 +129,21 @@ class Reporter:
     def take(self, everything: bool = False) -> tuple[list[ReportedStep], dict[str, Number]]:
         """Remove and return the steps that the device has finished, and the values reported since the last call.
 
-        Both are also exported as metrics. The last step stays queued while the script may still report its loss, unless
-        `everything` is True.
+        The last step stays queued while the script may still report its loss, unless `everything` is True.
         """
         if time.monotonic() > self._early_until:
             self.period = max(self.period, LONG_PERIOD)
         with self._lock:
             count = len(self._rows) - (not everything and self._awaits_loss())
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle()), count)
-            rows = self._rows[:ready]
+            rows = self.taken = self._rows[:ready]
             self._rows = self._rows[ready:]
             values = self._values
             self._values = {}
         steps = self._reports.steps(rows)
         if rows and self._read_memory(len(rows)):  # Growth within one step is no leak.
             self._details_due = 0.0
-        self._exporter.export_steps(rows, steps)
-        numbers = {name: Number(value) for name, value in values.items()}
-        self._exporter.export_values(numbers)
-        return steps, numbers
+        return steps, {name: Number(value) for name, value in values.items()}
 
     def take_details(self, everything: bool) -> tuple[WorkerFacts | None, ReportedSamples | None]:
         """Return the worker's facts and the sampled stacks of the steps that were taken, if they are due."""
@@ -156,9 +151,7 @@ class Reporter:
             return None, None
         if self._reports.latest:  # Some facts are known only after a step.
             self._details_due = time.monotonic() + DETAILS_PERIODS * self.period
-        facts = self._describe(everything)
-        self._exporter.export_facts(facts)
-        return facts, self._reports.take_samples()
+        return self._describe(everything), self._reports.take_samples()
 
     def _awaits_loss(self) -> bool:
         """Return True if the last step should be held back, because the script may still report its loss."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import field
 from typing import Any, NamedTuple
 
@@ -22,7 +22,7 @@ from paceline.diagnosis.probe.step_losses import QueuedOptimizerStep
 from paceline.diagnosis.records.reported_samples import ReportedSamples
 from paceline.diagnosis.records.reported_step import BETWEEN, ReportedStep
 from paceline_core.backports import dataclass, zip
-from paceline_core.diagnosis.measurements import WARM_UP_STEPS, WorkerFacts
+from paceline_core.diagnosis.measurements import WARM_UP_STEPS
 
 LATEST_STEPS = 5
 
@@ -88,19 +88,6 @@ class StepRow:
             phases["send"] = phases.get("send", 0.0) + moved
         self.phases = phases
         return True
-
-
-class StepExporter:
-    """A base class for passing a worker's measurements to a monitoring system. Its own methods do nothing."""
-
-    def export_steps(self, rows: Sequence[StepRow], reported: Sequence[ReportedStep]) -> None:
-        """Export finished steps. `reported` has the `ReportedStep` of each row."""
-
-    def export_values(self, values: Mapping[str, Number]) -> None:
-        """Export the values that the script has reported."""
-
-    def export_facts(self, facts: WorkerFacts) -> None:
-        """Export the state of the worker's machine."""
 
 
 class StepReports:

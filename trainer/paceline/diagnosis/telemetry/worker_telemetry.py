@@ -14,16 +14,12 @@ from paceline.diagnosis.probe.injected_delay import InjectedDelay
 from paceline.diagnosis.probe.machine_state import MachineState
 from paceline.diagnosis.probe.probe import Probe
 from paceline.diagnosis.probe.process_trace import ProcessTrace
-from paceline.diagnosis.probe.reporter import LONG_PERIOD, SHORT_PERIOD, Reporter
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
-from paceline.diagnosis.telemetry.step_metrics import StepMetrics
 from paceline_core.diagnosis import samples
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.reporting import metric_series
 from paceline_core.spec import Level
-
-PERIOD_SECONDS = {Level.DETAILED: SHORT_PERIOD, Level.STANDARD: LONG_PERIOD, Level.AGGREGATED: 5.0}
 
 
 @dataclass(frozen=True)
@@ -49,11 +45,6 @@ class WorkerTelemetry(Probe):
             trace=ProcessTrace(launch.name, time.perf_counter()),
             sample_limit=samples.limit_for(launch.world_size),
         )
-
-    def exporting_reporter(self, device: torch.device, gradient_bytes: int, total_steps: int | None) -> Reporter:
-        """Create the queue for the steps of a model on `device`, which also records them in the metrics."""
-        exporter = StepMetrics(self.metrics, device, gradient_bytes)
-        return self.reporter(device, total_steps, exporter, PERIOD_SECONDS[self.metrics.level])
 
     def count_samples(self, count: int) -> None:
         """Record and export the size of a batch, unless another worker counts the same batch."""

@@ -28,21 +28,28 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from paceline.base._torch.device import beside_captures
 from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, SUPERSEDES, FrameKind, Header, to_json
 from paceline.base.transport.messages import Message
-from paceline.diagnosis.probe.reporter import Reporter
+from paceline.diagnosis.observe.rank_logs import LogEntry
+from paceline.diagnosis.probe.reporter import LONG_PERIOD, SHORT_PERIOD
+from paceline.diagnosis.telemetry.worker_telemetry import WorkerTelemetry
 from paceline.training.control.journal import journal
 from paceline.training.control.messages import Checksums, Leave, StepsReport
 from paceline.training.control.own_process import is_whole_replica
 from paceline.training.control.report_connection import ReportConnection
+from paceline.training.control.worker_metrics import WorkerMetrics
 from paceline.training.model.signature import Signature
 from paceline_core.errors import PacelineError, Unreachable
 from paceline_core.lifecycle.launch import ProcessSettings
+from paceline_core.spec import Level
 
 CONNECTED_SECONDS = 1.0  # The interval between checks of the connection.
+PERIOD_SECONDS = {Level.DETAILED: SHORT_PERIOD, Level.STANDARD: LONG_PERIOD, Level.AGGREGATED: 5.0}
 MAX_ROWS = 5000  # Per frame.
 MAX_UNSENT = 20_000  # Rows and reports that are kept while disconnected: about 30 MB.
 ABORT_SECONDS = 2.0  # The time for a failing worker to send its last rows.
@@ -50,7 +57,7 @@ log = logging.getLogger("paceline")
 
 
 class ControlClient:
-    """One worker's link to the control server. `compared` receives the offset of that server's clock.
+    """One worker's link to the control server. Its model is on `device`, and has `gradient_bytes` in each step.
 
     The training thread only queues, except in `flush_snapshot`, `fetch_snapshot` and `leave`, which wait for the
     server. The `control` thread sends what is queued here and in `reporter`, and keeps the connection open. If it
@@ -58,11 +65,18 @@ class ControlClient:
     """
 
     def __init__(
-        self, launch: ProcessSettings, signature: Signature, reporter: Reporter, compared: Callable[[float], None]
+        self,
+        launch: ProcessSettings,
+        signature: Signature,
+        telemetry: WorkerTelemetry,
+        device: torch.device,
+        gradient_bytes: int,
+        total_steps: int | None,
     ) -> None:
         self._launch = launch
-        self._reporter = reporter
-        self._compared = compared
+        self.reporter = telemetry.reporter(device, total_steps, PERIOD_SECONDS[telemetry.metrics.level])
+        self._metrics = WorkerMetrics(telemetry.metrics, device, gradient_bytes)
+        self._compared = telemetry.clocks_compared
         self._journal = journal(launch)
         # What the training thread has queued.
         self._lock = threading.Lock()
@@ -79,9 +93,9 @@ class ControlClient:
         self._compare_at = 0.0
         self._last_warning = ""
         self._fails = False
-        self._wake = reporter.progress.wake
+        self._wake = self.reporter.progress.wake
         self._stop = threading.Event()
-        self._connection = ReportConnection(launch, signature, reporter.total_steps)
+        self._connection = ReportConnection(launch, signature, self.reporter.total_steps)
         self._thread = threading.Thread(target=self._run, name="control", daemon=True)
         self._thread.start()
 
@@ -102,7 +116,7 @@ class ControlClient:
 
     def resumed_at(self, step: int) -> None:
         """Report the step from which this worker resumes."""
-        self._reporter.resumed()
+        self.reporter.resumed()
         with self._lock:
             self._resumed_step = step
         self._wake.set()
@@ -156,13 +170,13 @@ class ControlClient:
         self._stop.set()
         self._wake.set()
         self._thread.join()  # All its waits have timeouts.
-        self._try(self._reporter.wait_for_device)
+        self._try(self.reporter.wait_for_device)
         self._send_everything()
         self._try(lambda: self._send_numbered(FrameKind.LEAVE, self._number + 1, Leave(is_whole_replica(), steps)))
         self._connection.close()
 
     def _run(self) -> None:
-        due = time.monotonic() + self._reporter.period
+        due = time.monotonic() + self.reporter.period
         while not self._stop.is_set():
             self._wake.wait(min(CONNECTED_SECONDS, max(0.0, due - time.monotonic())))
             self._wake.clear()
@@ -173,13 +187,13 @@ class ControlClient:
             else:
                 self._try(self._flush)
                 self._try(self._send_states, self._send_published, self._compare_clocks, self._connection.stay_open)
-                due = time.monotonic() + self._reporter.period
+                due = time.monotonic() + self.reporter.period
         if self._fails:
             self._send_everything()
 
     def _is_urgent(self) -> bool:
         with self._lock:
-            return bool(self._states or self._resumed_step) or self._reporter.progress.has_news
+            return bool(self._states or self._resumed_step) or self.reporter.progress.has_news
 
     def _try(self, *actions: Callable[[], None]) -> None:
         """Call each of `actions`. On an error, warn and skip the remaining ones, so that training continues."""
@@ -207,21 +221,25 @@ class ControlClient:
             self._non_finite_gradients = []
             resumed_step = self._resumed_step
             self._resumed_step = 0
-        steps, values = self._reporter.take(everything)
+        steps, values = self.reporter.take(everything)
         if resumed_step:
             self._add_report(StepsReport([], {}, resumed_step))
-        has_news = self._reporter.progress.has_news or self._reporter.has_evidence()
-        if steps or values or readers or weights or gradients or everything or has_news:
-            facts, samples = self._reporter.take_details(everything)
-            while len(steps) > MAX_ROWS:
-                self._add_report(StepsReport(steps[:MAX_ROWS], {}, facts=facts))
-                steps = steps[MAX_ROWS:]
+        has_news = self.reporter.progress.has_news or self.reporter.has_evidence()
+        is_due = steps or values or readers or weights or gradients or everything or has_news
+        record = LogEntry(steps, *self.reporter.take_details(everything)) if is_due else LogEntry()
+        self._metrics.add(record, self.reporter.taken)
+        if is_due:
+            *earlier, last = record.split(MAX_ROWS)
+            for part in earlier:
+                self._add_report(StepsReport(part.steps, {}, facts=part.facts, samples=part.samples))
             checksums = tuple(read() for read in readers)
             self._journal.reported(values)
             for each in checksums:
                 self._journal.weights(each)
-            total = self._reporter.corrected_total
-            self._add_report(StepsReport(steps, values, 0, gradients, weights, checksums, facts, samples, total))
+            total = self.reporter.corrected_total
+            self._add_report(
+                StepsReport(last.steps, values, 0, gradients, weights, checksums, last.facts, last.samples, total)
+            )
         self._send_reports()
 
     def _add_report(self, report: StepsReport) -> None:

@@ -31,7 +31,8 @@ from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline.base.transport.messages import parse
-from paceline.diagnosis.analysis.received_facts import received_facts
+from paceline.diagnosis.observe.log_reader import checked
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.training.checkpoint.commit import LAST, REASON_LENGTH
 from paceline.training.checkpoint.storage.checkpoint_folder import reason
 from paceline.training.control import divergence, worker_loss
@@ -239,8 +240,7 @@ class ReportServer:
             self._fail(error)
 
     def _count(self, worker: int, report: StepsReport) -> None:
-        rows = [row.sanitized() for row in report.steps]
-        facts = received_facts(report.facts)
+        record = checked(LogEntry(report.steps, report.facts))
         finiteness = self._plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         if report.total_steps:
@@ -248,7 +248,7 @@ class ReportServer:
         if report.samples is not None:
             self._statistics.diagnosis.add_samples(worker, report.samples.samples())
         try:
-            counted = self._statistics.report(worker, rows, report.values, facts)
+            counted = self._statistics.report(worker, record.steps, report.values, record.facts)
         except OSError as error:  # The step log cannot be written.
             self._fail(error)
             return

@@ -73,8 +73,8 @@ class RingMember:
         # Per group, the last step with a non-finite mean gradient, and the number of such steps in a row.
         self._not_finite: dict[int, tuple[int, int]] = {}
         self._moved = 0.0  # Gradient bytes in each direction.
-        self.reporter = telemetry.exporting_reporter(phase_hooks.device, gradient_bytes, total_steps)
-        self.control = ControlClient(launch, signature, self.reporter, telemetry.clocks_compared)
+        self.control = ControlClient(launch, signature, telemetry, phase_hooks.device, gradient_bytes, total_steps)
+        self.reporter = self.control.reporter
         self.steps = StepRecords(telemetry, self.reporter, phase_hooks)
         # The control client connects first, so that a replacement that is refused never counts as present.
         self.store = RendezvousStore(launch) if store is None else store

@@ -240,8 +240,10 @@ class ServerSession(TrainingBackend, Generic[E]):
         telemetry = self.telemetry
         telemetry.describe(self._phase_hooks.device, "paceline", self.launch.node)
         nbytes = sum(parameter.numel() * parameter.element_size() for parameter in exchange.parameters)
-        self.reporter = telemetry.exporting_reporter(self._phase_hooks.device, nbytes, total_steps)
-        self.control = ControlClient(self.launch, exchange.group.signature, self.reporter, telemetry.clocks_compared)
+        self.control = ControlClient(
+            self.launch, exchange.group.signature, telemetry, self._phase_hooks.device, nbytes, total_steps
+        )
+        self.reporter = self.control.reporter
 
     def _fetch_snapshot(self) -> tuple[bytes, bool]:
         """Return this worker's snapshot, and whether it is a lost worker's rather than a checkpoint's."""
