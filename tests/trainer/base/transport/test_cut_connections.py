@@ -19,9 +19,9 @@ from safetensors.torch import load_file
 
 from paceline.base.transport import retries
 from paceline.diagnosis.analysis import step_log
-from paceline.diagnosis.telemetry.worker_telemetry import PERIOD_SECONDS
 from paceline.training.backends.parameter_server.server.incoming_push import IncomingPush
 from paceline.training.backends.parameter_server.server.sequencer import arrivals_file
+from paceline.training.control.client import PERIOD_SECONDS
 from paceline.training.model import merged_weights, weight_files
 from paceline_core.knobs import Knobs
 from paceline_core.lifecycle.launch import Role
