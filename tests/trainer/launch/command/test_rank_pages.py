@@ -42,9 +42,8 @@ def rank(number):
 def actions():
     trace = ProcessTrace("worker-3", 0.0)
     trace.step(1, [("forward", 1.0)], 2.0)
-    pages = ForwardedPages()
-    pages.ports[3] = rank_pages.serve(trace, step_profiler.StepProfiler(key="key"))
-    pages.ports[4] = ports.unused_port()
+    served = {3: rank_pages.serve(trace, step_profiler.StepProfiler(key="key")), 4: ports.unused_port()}
+    pages = ForwardedPages(served.copy)
     pages.offset = 2.5
     return pages.actions()
 

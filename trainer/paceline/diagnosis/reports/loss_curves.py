@@ -19,12 +19,10 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from paceline.base.files import bounded_reading
-from paceline.base.terminal.text import printable
 from paceline.diagnosis.records.reported_step import MAX_OPTIMIZERS
+from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.reports.charts.downsampling import Curves, Point
 from paceline_core.bounds import Count
-from paceline_core.errors import SpecError
 
 FILE = "loss.json"
 BINS = 250  # Few and wide, so that most bins hold a step of every worker.
@@ -179,11 +177,7 @@ def _stored(curves: Curves, origin: float, end: float) -> tuple[Curve, ...]:
 
 def stored(folder: Path, name: str = FILE) -> LossCurves | None:
     """Return the curves in a run folder's file, or None if there is no such file. Raises SpecError."""
-    document = bounded_reading.json_object(folder, name)
-    try:
-        return None if document is None else msgspec.convert(document, LossCurves)
-    except msgspec.ValidationError as error:
-        raise SpecError([f"{folder / name}: cannot be read: {printable(str(error))}"]) from None
+    return status_answer.read_file(folder, name, lambda document: msgspec.convert(document, LossCurves))
 
 
 def for_axis(value: float | None) -> float | None:

@@ -1,11 +1,13 @@
 """Make /status and other responses safe to display, because they may come from an untrusted pod."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from paceline.base.files import bounded_reading
 from paceline.base.terminal.text import printable, printable_lines
 from paceline_core.bounds import GREATEST, MAX_COUNT
 from paceline_core.errors import SpecError
@@ -26,8 +28,6 @@ def _known(value: Any) -> Any:
 
 Clean = Annotated[str, AfterValidator(printable)]
 Message = Annotated[str, AfterValidator(lambda text: printable(text, MESSAGE_CHARACTERS))]
-Number = Annotated[float, Field(ge=-GREATEST, le=GREATEST, allow_inf_nan=False)]
-NumberOrNone = Annotated[Number | None, BeforeValidator(_known)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 
 
@@ -35,6 +35,15 @@ class Answer(BaseModel):
     """A part of a response. Fields that this version does not know are ignored."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
+
+
+def read_file(folder: Path, name: str, parse: Callable[[dict[str, Any]], Part]) -> Part | None:
+    """Parse a run folder's JSON file, or return None if there is no such file. Raises SpecError."""
+    document = bounded_reading.json_object(folder, name)
+    try:
+        return None if document is None else parse(document)
+    except (ValueError, msgspec.ValidationError) as error:
+        raise SpecError([f"{folder / name}: cannot be read: {printable(str(error))}"]) from None
 
 
 def read(data: Any, where: str) -> Status:

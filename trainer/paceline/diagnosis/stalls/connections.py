@@ -85,10 +85,11 @@ def local_servers(connections: Iterable[Connection]) -> set[int]:
                 if tuple(int(address.rpartition(":")[2], 16) for address in row[1:3]) in far_ends:
                     names.add(f"socket:[{row[9]}]")
     processes = Path("/proc").glob("[0-9]*") if names else ()
-    return {int(each.name) for each in processes if not names.isdisjoint(_sockets(each).values())} - {os.getpid()}
+    return {int(each.name) for each in processes if not names.isdisjoint(sockets_of(each).values())} - {os.getpid()}
 
 
-def _sockets(process: Path) -> dict[int, str]:
+def sockets_of(process: Path) -> dict[int, str]:
+    """Return the unique names of a process's sockets, by descriptor. `process` is its folder in /proc."""
     names = {}
     with suppress(OSError):
         for descriptor in os.listdir(process / "fd"):
@@ -101,7 +102,7 @@ def _connections() -> Iterator[tuple[str, Connection]]:
     if sys.platform != "linux":
         return
     libc = ctypes.CDLL(None)
-    for descriptor, name in _sockets(Path("/proc/self")).items():
+    for descriptor, name in sockets_of(Path("/proc/self")).items():
         info = ctypes.create_string_buffer(TCP_INFO_BYTES)
         size = ctypes.c_uint(TCP_INFO_BYTES)
         if libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):

@@ -6,6 +6,7 @@ query and checks a profile's signature itself.
 
 import re
 import socket
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,10 +19,10 @@ ANSWER_SECONDS = 10.0
 
 
 class ForwardedPages:
-    """The pages of one pod's running ranks. The relay's thread sets the attributes, and HTTP threads read them."""
+    """The pages of one pod's running ranks. HTTP threads call `ports`, which returns their ports by rank."""
 
-    def __init__(self) -> None:
-        self.ports: dict[int, int] = {}  # By rank.
+    def __init__(self, ports: Callable[[], dict[int, int]]) -> None:
+        self._ports = ports
         self.offset = 0.0  # The seconds by which the coordinator's clock is ahead of this pod's.
 
     def actions(self) -> dict[str, Action]:
@@ -30,7 +31,7 @@ class ForwardedPages:
 
     def _answer(self, page: str, query: str) -> dict[str, Any]:
         """Return a page. Raises ValueError, or ConnectionError or TimeoutError if the rank does not answer."""
-        ports = dict(self.ports)
+        ports = self._ports()
         if not query:
             return {"ranks": sorted(ports)}
         asked = QUERY.fullmatch(query)

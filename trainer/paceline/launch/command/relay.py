@@ -78,9 +78,8 @@ class Relay:
         self._metrics = Instruments((), {}, DETAILED)  # Those of the current group are registered in it.
         self._exported: RankMetrics | None = None
         self._group: Group | None = None
-        self._stacks: dict[int, tuple[float, Any]] = {}  # By rank, with the time at which they were read.
-        self._blocked: dict[int, bool] = {}  # By rank, for those that have not ended.
-        self._pages = ForwardedPages()
+        self._latest: dict[int, tuple[float, LogEntry]] = {}  # Of each running rank, with the time when it was read.
+        self._pages = ForwardedPages(lambda: {rank: each.port for rank, (_, each) in dict(self._latest).items()})
         self._compare_at = 0.0
         self._unsent = deque[RanksMessage](maxlen=BACKLOG)
         self._channel: Channel | None = None
@@ -101,7 +100,7 @@ class Relay:
 
     def are_ranks_blocked(self) -> bool:
         """Return True if the pod has ranks that train, and each was last seen stuck in a wait for other ranks."""
-        blocked = list(self._blocked.values())
+        blocked = [record.is_blocked for _, record in list(self._latest.values())]
         return bool(blocked) and all(blocked)
 
     def start(self) -> None:
@@ -140,7 +139,7 @@ class Relay:
 
     def _current_stacks(self) -> dict[str, Any]:
         oldest = time.monotonic() - FRESH_SECONDS
-        return {"workers": {rank: own if at > oldest else () for rank, (at, own) in dict(self._stacks).items()}}
+        return {"workers": {rank: own.stacks if at > oldest else () for rank, (at, own) in dict(self._latest).items()}}
 
     def _read(self) -> None:
         try:
@@ -171,14 +170,9 @@ class Relay:
             self._frozen.add(rank, record, time.monotonic())
         self.ends[rank] = (record.end or ProcessEnd(0)) if record.is_last else None
         if record.is_last:
-            self._stacks.pop(rank, None)
-            self._blocked.pop(rank, None)
-            self._pages.ports.pop(rank, None)
+            self._latest.pop(rank, None)
         elif record.stacks is not None:
-            self._blocked[rank] = record.is_blocked
-            self._stacks[rank] = time.monotonic(), record.stacks
-        if record.port:
-            self._pages.ports[rank] = record.port
+            self._latest[rank] = time.monotonic(), record
         self._unsent.append(RanksMessage(RankRecord(measured.group, rank, replace(record, stacks=None, process=None))))
 
     def _begin(self, group: Group) -> RankMetrics:
@@ -190,9 +184,7 @@ class Relay:
         self._group = group
         if timeout := self._launch.stall_timeout:
             self._frozen = FrozenRanks(self._settings, max(FRESH_SECONDS, stalls.notice(timeout)))
-        self._stacks = {}
-        self._blocked = {}
-        self._pages.ports = {}
+        self._latest = {}
         self.ends = {}
         self._early_until = time.monotonic() + EARLY_SECONDS
         return exported

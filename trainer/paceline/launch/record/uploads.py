@@ -86,13 +86,7 @@ class Uploads:
 
     def store_details(self, files: Mapping[str, bytes]) -> None:
         """Upload a new version of the details, and remove the one before."""
-        archive = io.BytesIO()
-        with tarfile.open(fileobj=archive, mode="w:gz", compresslevel=1) as tar:
-            for name, data in files.items():
-                member = tarfile.TarInfo(name)
-                member.size = len(data)
-                tar.addfile(member, io.BytesIO(data))
-        self._store.write(self.writer.details(self._details), archive.getvalue())
+        self._store.write(self.writer.details(self._details), gzip.compress(packed(files), compresslevel=1))
         self._details += 1
         if self._details > 1:
             self._surplus.append(self.writer.details(self._details - 2))
@@ -136,3 +130,14 @@ class Uploads:
         # Credentials that may only add files are common for logs. The record is then larger, but complete.
         with suppress(OSError, StoreRefused, StoreUnreachable):
             self._store.remove(surplus)
+
+
+def packed(files: Mapping[str, bytes]) -> bytes:
+    """Return files as a tar."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(data)
+            tar.addfile(member, io.BytesIO(data))
+    return archive.getvalue()

@@ -4,20 +4,18 @@ For a volume, the client runs them in a pod that mounts it. For an object store,
 """
 
 import hashlib
-import io
 import json
 import os
 import secrets
 import shutil
 import sys
-import tarfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
 import msgspec
 
-from paceline.launch.record import report_files, stored_logs, stored_record, stored_runs
+from paceline.launch.record import report_files, stored_logs, stored_record, stored_runs, uploads
 from paceline.launch.record.stored_logs import LogQuery
 from paceline.launch.results import result_files, stored_trainings
 from paceline.training.checkpoint.storage import lookup
@@ -49,9 +47,9 @@ def run(arguments: Sequence[str], source: IO[bytes]) -> Iterator[bytes]:
         case ["put", path, sha256]:
             _put(Path(path), sha256, source)
         case ["report", training]:
-            yield _packed(report_files.read(training))
+            yield uploads.packed(report_files.read(training))
         case ["record", folder, events]:
-            yield _packed(report_files.read(folder, msgspec.json.decode(events, type=Events | None)))
+            yield uploads.packed(report_files.read(folder, msgspec.json.decode(events, type=Events | None)))
         case ["record-log", folder, query]:
             yield from _log(folder, msgspec.json.decode(query, type=LogQuery))
         case ["list-runs", folder, depth]:
@@ -123,17 +121,6 @@ def _log(location: str, query: LogQuery) -> Iterator[bytes]:
         why = "no pod has stored anything there yet" if stored_record.is_record_folder(location) else fix
         raise SpecError([f"{location}: has no stored logs; {why}"])
     return stored_logs.read(record, query)
-
-
-def _packed(files: Mapping[str, bytes]) -> bytes:
-    """Return a report's files as a tar."""
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w") as tar:
-        for name, data in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(data)
-            tar.addfile(member, io.BytesIO(data))
-    return archive.getvalue()
 
 
 def _remove_checkpoints(training: CheckpointLocation) -> None:

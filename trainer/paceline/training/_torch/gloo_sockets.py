@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from paceline.base.transport import tcp_state
@@ -26,13 +27,7 @@ log = logging.getLogger("paceline")
 
 def sockets() -> set[tuple[int, str]]:
     """Return the descriptor and unique name of each socket of this process. This works only on Linux."""
-    found = set()
-    for descriptor in os.listdir("/proc/self/fd") if tcp_state.KNOWN else ():
-        with suppress(OSError):  # It was closed in the meantime, like the listing's own descriptor.
-            name = os.readlink(f"/proc/self/fd/{descriptor}")
-            if name.startswith("socket:"):
-                found.add((int(descriptor), name))
-    return found
+    return set(connections.sockets_of(Path("/proc/self")).items())
 
 
 class SocketEnds(NamedTuple):

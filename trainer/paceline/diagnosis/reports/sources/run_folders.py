@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-import msgspec
 from pydantic import BaseModel, ValidationError
 
 from paceline.base import manifest
@@ -70,19 +69,13 @@ class Run:
 
     def description(self) -> Description | None:
         """Return what a run in a cluster ran, or None for a local run. Raises SpecError."""
-        data = bounded_reading.whole(self.folder, description.FILE, bounded_reading.MAX_JSON)
-        try:
-            return None if data is None else msgspec.json.decode(data, type=Description)
-        except (msgspec.DecodeError, RecursionError) as error:
-            raise SpecError([f"{self.folder / description.FILE}: cannot be read: {printable(str(error))}"]) from None
+        return run_story.decoded(self.folder, description.FILE, Description)
 
     def result(self) -> Result | None:
         """Return the run's result, or None if it is still running or was killed. Raises SpecError."""
-        data = bounded_reading.json_object(self.folder, RESULT)
-        try:
-            return None if data is None else status_answer.displayable(Result.from_json(data))
-        except ValueError as error:
-            raise SpecError([f"{self.folder / RESULT}: cannot be read: {printable(str(error))}"]) from None
+        return status_answer.read_file(
+            self.folder, RESULT, lambda data: status_answer.displayable(Result.from_json(data))
+        )
 
     def last_status(self) -> Status | None:
         """Return the status that the control server wrote on exit, or else the last one the runner polled."""
@@ -229,11 +222,7 @@ class ObservedRun(Run):
 
 def stored_evidence(folder: Path) -> Evidence | None:
     """Return the contents of a folder's evidence file, or None if it has none, as one of 0.5.0. Raises SpecError."""
-    document = bounded_reading.json_object(folder, EVIDENCE)
-    try:
-        return None if document is None else status_answer.read_part(Evidence, document)
-    except ValueError as error:
-        raise SpecError([f"{folder / EVIDENCE}: cannot be read: {printable(str(error))}"]) from None
+    return status_answer.read_file(folder, EVIDENCE, partial(status_answer.read_part, Evidence))
 
 
 def _goodput(folder: Path) -> GoodputStatus | None:

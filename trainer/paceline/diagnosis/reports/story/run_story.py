@@ -55,7 +55,7 @@ def read(folder: Path, name: str, result: Result) -> Story:
 
 def stored_events(folder: Path) -> Events | None:
     """Return the events in a run folder, or None if it has none. Raises SpecError."""
-    return _decoded(folder, EVENTS, Events)
+    return decoded(folder, EVENTS, Events)
 
 
 def events_of(result: Result, started: float | None) -> Events:
@@ -85,7 +85,7 @@ def _timelines(folder: Path, events: Events | None, result: Result) -> Iterator[
     """Yield the timelines of the archived attempts and of the latest one."""
     archives = list(takewhile(lambda name: (folder / name).is_dir(), (f"attempt-{n}/" for n in count(1))))
     for attempt, prefix in enumerate([*archives, ""], FIRST_LOCAL_ATTEMPT):
-        stored = _decoded(folder, prefix + timeline_recorder.FILE, list[Timeline])
+        stored = decoded(folder, prefix + timeline_recorder.FILE, list[Timeline])
         if stored is None and events is None:
             yield from _of_step_log(folder, prefix + steps_csv.FILE, attempt)
         elif stored is None and events and events.attempts and result.observed_attempt:
@@ -124,7 +124,8 @@ def _time(value: float) -> float:
     return value if 0 <= value <= LATEST else 0.0
 
 
-def _decoded(folder: Path, name: str, kind: type[T]) -> T | None:
+def decoded(folder: Path, name: str, kind: type[T]) -> T | None:
+    """Decode a run folder's file as `kind`, or return None if there is no such file. Raises SpecError."""
     data = bounded_reading.whole(folder, name, bounded_reading.MAX_JSON)
     try:
         return None if data is None else msgspec.json.decode(data, type=kind)
