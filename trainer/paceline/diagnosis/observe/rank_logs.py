@@ -13,7 +13,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,11 +34,13 @@ SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{
 
 
 class DumpTarget(NamedTuple):
-    """The IDs with which a pod requests the stacks of a rank that does not respond."""
+    """What a supervisor needs to request the stacks of a rank that does not respond, and to report for it."""
 
     pid: int
     receiver: int  # The kernel's ID of Paceline's own thread. A signal to it interrupts no system call of the script.
     training_thread: int  # Python's identifier.
+    has_hidden_waits: bool = True  # See `IdleReport.native`.
+    timeout: float | None = None  # Of its script's collectives.
 
 
 @dataclass(frozen=True)
@@ -55,8 +57,15 @@ class LogEntry:
     worker: dict[str, Any] | None = None  # The facts, as 0.3.0 and earlier wrote them.
     stacks: Any = None  # Of a rank that makes progress too, in a private folder. Readers check them with `stacks.read`.
     gpu: str | None = None  # The UUID of its GPU, in the records that have `software`.
-    process: DumpTarget | None = None  # Only with a stall timeout.
+    process: DumpTarget | None = None  # Only if its supervisor may end a hang.
     is_blocked: bool = False  # It waits for other ranks, and has made no progress since its last record.
+    port: int = 0  # That of a supervised rank's pages; see `rank_pages.py`.
+
+    def split(self, most_steps: int) -> list[LogEntry]:
+        """Return records with at most `most_steps` steps each. The first has all other fields."""
+        starts = range(most_steps, len(self.steps), most_steps)
+        rest = (LogEntry(self.steps[first : first + most_steps]) for first in starts)
+        return [replace(self, steps=self.steps[:most_steps]), *rest]
 
 
 class LogName(NamedTuple):

@@ -23,21 +23,22 @@ Snapshots and report numbers are kept by worker, so they outlive a connection. A
 import mmap
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from paceline.base.terminal.text import printable
+from paceline.base.transport import control_link
 from paceline.base.transport.channel import Channel
 from paceline.base.transport.frames import REFUSED, SNAPSHOT_LIMIT, UNREADABLE, FrameKind, Header
 from paceline.base.transport.messages import parse
-from paceline.diagnosis.analysis.received_facts import received_facts
+from paceline.diagnosis.observe.log_reader import checked
+from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.training.checkpoint.commit import LAST, REASON_LENGTH
 from paceline.training.checkpoint.storage.checkpoint_folder import reason
 from paceline.training.control import divergence, worker_loss
 from paceline.training.control.checkpoint_controller import CheckpointController
 from paceline.training.control.checksum_comparison import ChecksumComparison
-from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, ReportHello, ServerTime, StepsReport
+from paceline.training.control.messages import NAME_LENGTH, Checksums, Leave, ReportHello, StepsReport
 from paceline.training.control.plane import ControlPlane
 from paceline.training.control.snapshot_store import ANY
 from paceline.training.control.worker_loss import Admission
@@ -151,8 +152,7 @@ class ReportServer:
                 case FrameKind.LEAVE:
                     self._take_leave(channel, header, channel.message(header, Leave))
                 case FrameKind.CLOCK:
-                    channel.json(header)
-                    channel.reply(FrameKind.VALUE, ServerTime(time.time()))
+                    control_link.answer_clock(channel, header)
                 case _:
                     channel.json(header)  # A journal that this server did not request.
 
@@ -240,8 +240,7 @@ class ReportServer:
             self._fail(error)
 
     def _count(self, worker: int, report: StepsReport) -> None:
-        rows = [row.sanitized() for row in report.steps]
-        facts = received_facts(report.facts)
+        record = checked(LogEntry(report.steps, report.facts))
         finiteness = self._plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         if report.total_steps:
@@ -249,7 +248,7 @@ class ReportServer:
         if report.samples is not None:
             self._statistics.diagnosis.add_samples(worker, report.samples.samples())
         try:
-            counted = self._statistics.report(worker, rows, report.values, facts)
+            counted = self._statistics.report(worker, record.steps, report.values, record.facts)
         except OSError as error:  # The step log cannot be written.
             self._fail(error)
             return

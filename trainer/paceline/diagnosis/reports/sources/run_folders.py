@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-import msgspec
 from pydantic import BaseModel, ValidationError
 
 from paceline.base import manifest
@@ -20,7 +19,7 @@ from paceline.diagnosis.reports.code_profile import CodeProfile, CodeView
 from paceline.diagnosis.reports.sources import local_process
 from paceline.diagnosis.reports.sources.endpoints import Endpoints
 from paceline.diagnosis.reports.sources.observed_run import ObservedFile
-from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, check_page
+from paceline.diagnosis.reports.sources.training_source import PageSource, Snapshot, with_ranks
 from paceline.diagnosis.reports.story import run_story
 from paceline_core.diagnosis.evidence import FILE as EVIDENCE
 from paceline_core.diagnosis.evidence import Evidence
@@ -70,19 +69,13 @@ class Run:
 
     def description(self) -> Description | None:
         """Return what a run in a cluster ran, or None for a local run. Raises SpecError."""
-        data = bounded_reading.whole(self.folder, description.FILE, bounded_reading.MAX_JSON)
-        try:
-            return None if data is None else msgspec.json.decode(data, type=Description)
-        except (msgspec.DecodeError, RecursionError) as error:
-            raise SpecError([f"{self.folder / description.FILE}: cannot be read: {printable(str(error))}"]) from None
+        return run_story.decoded(self.folder, description.FILE, Description)
 
     def result(self) -> Result | None:
         """Return the run's result, or None if it is still running or was killed. Raises SpecError."""
-        data = bounded_reading.json_object(self.folder, RESULT)
-        try:
-            return None if data is None else status_answer.displayable(Result.from_json(data))
-        except ValueError as error:
-            raise SpecError([f"{self.folder / RESULT}: cannot be read: {printable(str(error))}"]) from None
+        return status_answer.read_file(
+            self.folder, RESULT, lambda data: status_answer.displayable(Result.from_json(data))
+        )
 
     def last_status(self) -> Status | None:
         """Return the status that the control server wrote on exit, or else the last one the runner polled."""
@@ -143,17 +136,15 @@ class Run:
 
     def processes(self, page: str = "trace") -> Sequence[PageSource]:
         """Return the processes, whose pages come over HTTP during the run. Traces come from files after it."""
-        spec = None
-        with suppress(SpecError):  # The pages do not need a manifest that this version can read.
-            spec = self.training().spec
-        if spec is not None:
-            check_page(self.name, spec, page)
         if self.is_active():
             endpoints = self._endpoints()
             urls = {name: url.removesuffix("/metrics") + f"/{page}" for name, url in endpoints.metrics.items()}
-            return [
+            processes = [
                 PageSource(name, partial(local_process.get, url), endpoints.profile_key) for name, url in urls.items()
             ]
+            with suppress(SpecError):  # The pages do not need a manifest that this version can read.
+                return with_ranks(self.training().spec, page, processes)
+            return processes
         if page != "trace":
             hint = "; its logs show those of any stall" if page == "stacks" else ""
             raise SpecError([f"{self.name}: is not running, so it has no {page}{hint}"])
@@ -231,11 +222,7 @@ class ObservedRun(Run):
 
 def stored_evidence(folder: Path) -> Evidence | None:
     """Return the contents of a folder's evidence file, or None if it has none, as one of 0.5.0. Raises SpecError."""
-    document = bounded_reading.json_object(folder, EVIDENCE)
-    try:
-        return None if document is None else status_answer.read_part(Evidence, document)
-    except ValueError as error:
-        raise SpecError([f"{folder / EVIDENCE}: cannot be read: {printable(str(error))}"]) from None
+    return status_answer.read_file(folder, EVIDENCE, partial(status_answer.read_part, Evidence))
 
 
 def _goodput(folder: Path) -> GoodputStatus | None:
