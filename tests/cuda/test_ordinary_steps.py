@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from paceline.diagnosis.observe.log_reader import DECODER
 from tests.cuda.jobs import MOCK_ONLY, OBSERVE, start, torchrun, train
 
 
@@ -34,9 +35,17 @@ def test_distributed_step_has_at_most_four_timing_events(tmp_path, strategy):
     assert 0 < per_step(train(tmp_path, "ordinary count", strategy))[0] <= 4
 
 
-@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
-@pytest.mark.sweep_except("fsdp")
-def test_worker_that_hangs_in_an_ordinary_step_is_named(tmp_path, wrapper):
-    job = train(tmp_path, f"ordinary plain hang {wrapper}", runPolicy={"backoffLimit": 0})
+@pytest.mark.parametrize("words", ["plain ddp", "plain fsdp", "fsdp"])
+@pytest.mark.sweep_except("plain fsdp")
+def test_worker_that_hangs_in_an_ordinary_step_is_named(tmp_path, words):
+    job = train(tmp_path, f"ordinary hang {words}", runPolicy={"backoffLimit": 0})
     found = job.result["explanation"]
     assert (found["cause"], found["workers"], found["victims"]) == ("hang", [1], [0]), job.output
+
+
+@pytest.mark.sweep
+def test_rank_that_waits_in_an_ordinary_step_counts_as_blocked(tmp_path):
+    """A pod ends its blocked ranks at once when a peer is gone."""
+    start(tmp_path, [*OBSERVE, *torchrun("ordinary plain hang fsdp")])
+    logs = [next(tmp_path.rglob(f"rank-{rank}-*.jsonl")).read_bytes() for rank in range(2)]
+    assert [any(record.is_blocked for record in DECODER.decode_lines(log)) for log in logs] == [True, False]

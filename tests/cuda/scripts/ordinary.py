@@ -18,7 +18,7 @@ step_sample.BUDGET = step_sample.SLOW_BUDGET = 0  # The sample then does not dep
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1)).cuda()
-if IS_PLAIN:
+if IS_PLAIN or "fsdp" in WORDS:
     dist.init_process_group("nccl", timeout=timedelta(seconds=12) if "hang" in WORDS else None)
     model.register_buffer("constant", torch.ones(1, device="cuda"))
     for part in (*model, model) if "fsdp" in WORDS else ():

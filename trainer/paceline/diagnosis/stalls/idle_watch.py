@@ -68,7 +68,9 @@ class IdleWatch:
             self._evaluated = self._clock.last_evaluation
             self._moved = now
         waiting = own_stacks.is_waiting(frames, has_hidden_waits)
-        self.is_blocked = waiting is True or self._clock.is_waiting()
+        # Outside the sample, a stream's waits have no events, so a busy device may be waiting.
+        may_wait = not self._clock.is_sampled and self._clock.is_device_idle() is False
+        self.is_blocked = waiting is True or may_wait or self._clock.is_waiting()
         if idle >= self._activity_from:
             # Any line may wait for the device, as `loss.item()` does, unless that has nothing queued.
             on_device = self._clock.is_on_device
