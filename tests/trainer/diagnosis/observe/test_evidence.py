@@ -135,6 +135,7 @@ def test_failure_shows_the_incomplete_pass_and_the_weights_that_are_not_finite(t
     text = """
 model = DDP(Net())
 optimizer = torch.optim.SGD(model.parameters())
+sys.modules["paceline.diagnosis.probe.step_sample"].StepSample.chooses = lambda _, step: step < 5
 fit(model, optimizer, 5)
 class Delegating(dist.ProcessGroup):  # torch must not take the observer of a method for an override.
     def allreduce(self, tensors, options):

@@ -1,4 +1,4 @@
-"""Sample a script's backward graphs: in steps 1, 2, 4, 8 and so on, and if a sampled pass leaves gradients out."""
+"""Sample a script's backward graphs: in steps 1, 2, 4, 8 and so on, and after a pass that leaves gradients out."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ class GraphSamples:
         """Return True if more of the optimizers' parameters lack a gradient than after an earlier pass."""
         began = time.thread_time()
         groups = [group for optimizer in list(self._parameters.optimizers) for group in optimizer.param_groups]
-        missing = sum(gradient_of(parameter) is None for group in groups for parameter in group["params"])
+        empty = [each for group in groups for each in group["params"] if not each.is_leaf or each.grad is None]
+        missing = sum(gradient_of(parameter) is None for parameter in empty)
         if sum(len(group["params"]) for group in groups) > FREE_PARAMETERS:
             self._rest(began)
         if groups:

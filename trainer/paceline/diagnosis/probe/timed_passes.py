@@ -123,7 +123,7 @@ class TimedPasses:
         if self._clock.phase != following:
             self._clock.enter(following)
         self._losses.backward_ended()
-        if roots and self._clock.is_sampled:
+        if roots and (self._clock.is_sampled or self.uses_ddp):  # DDP fails after a single incomplete pass.
             self._evidence.graphs.pass_ended(roots, self._progress.steps + 1)
 
     def _nested_computed(self) -> None:
