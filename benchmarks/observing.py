@@ -22,7 +22,7 @@ from benchmarks.runs import environment, launched
 
 WORKERS = 2
 COMMANDS = ("torchrun", "observe", "command", "run")
-TURNS = 96  # Per job.
+TURNS = 72  # Per job.
 STEPS = 8  # Per turn.
 WARM_UP = 6  # Turns. Paceline samples all of its first steps.
 SETTLE_SECONDS = 65
