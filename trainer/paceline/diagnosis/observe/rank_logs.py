@@ -34,7 +34,7 @@ SEGMENT = re.compile(r"rank-([0-9]{1,6})-of-([0-9]{1,6})\.([0-9a-f]{8})\.([0-9]{
 
 
 class DumpTarget(NamedTuple):
-    """What a supervisor needs to request the stacks of a rank that does not respond, and to report for it."""
+    """The details with which a supervisor requests an unresponsive rank's stacks, and reports on its behalf."""
 
     pid: int
     receiver: int  # The kernel's ID of Paceline's own thread. A signal to it interrupts no system call of the script.
