@@ -142,6 +142,17 @@ PROGRESSING = (
         width=4,
         height=6,
     ),
+    lines(
+        "Evaluation and reported values",
+        "The latest of each value that Trainer or Lightning logs, such as eval_loss, or that the script passes to "
+        "paceline.report. Click a name to see it alone.",
+        "none",
+        Target(f"max by (name) ({of('paceline_server_reported_value')})", "{{name}}"),
+        presence=Presence.REPORTED,
+        from_zero=False,
+        width=24,
+        height=6,
+    ),
 )
 SLOW = (
     stat(

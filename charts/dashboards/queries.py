@@ -47,6 +47,7 @@ class Presence(Enum):
     DETAILED = (ALL, "Only at level Detailed")
     LOSS = (ALL, "No loss was measured or reported")
     LEARNING_RATE = (ALL, "No learning rate was measured")
+    REPORTED = (NO_MODE, "The script has logged or reported no values")
     ROUNDS = (WAITING, f"Nobody waits in {modes.NOT_WAITING}")
     STALENESS = (LATE, f"Only in {modes.either(lambda mode: mode.knobs.rejects_late)}")
     MERGES = (MERGING, f"Only in {modes.either(lambda mode: mode.knobs.local is not None)}")

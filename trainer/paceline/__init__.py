@@ -531,8 +531,8 @@ def last_step() -> LastStep | None:
 def report(**values: Any) -> None:
     """Show this worker's values, such as `loss`, in the live table and record them in the run folder.
 
-    A reported `loss` is shown instead of the one that Paceline measures. Under `paceline observe` and the launcher
-    Command, other values are ignored.
+    A reported `loss` is shown instead of the one that Paceline measures. Any other name becomes a curve by step and a
+    metric, with the values of the lowest rank that reports it. `paceline list` shows one such as `eval_loss`.
 
     Values that are not numbers, come from a forked process, or exceed 100 distinct names are ignored with a warning.
 

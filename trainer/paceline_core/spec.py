@@ -454,8 +454,9 @@ class TrainingSpec(Strict):
             problems.append(STRAGGLERS_NEED_CHECKPOINT)
         if self.run_policy.keep_progress and not self.ring:
             problems.append(KEEPING_NEEDS_RING)
-        if self.run_policy.extra_save_seconds and not self.run_policy.keep_progress:
-            problems.append(SAVES_NEED_KEEPING)
+        if not self.run_policy.keep_progress:
+            needing = {"extraSaveSeconds": self.run_policy.extra_save_seconds, "branch": self.run_policy.branch}
+            problems += [SAVES_NEED_KEEPING.format(name) for name, value in needing.items() if value]
         if problems:
             raise ValueError("; ".join(problems))
         return self

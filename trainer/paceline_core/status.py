@@ -268,6 +268,7 @@ class Status(Document):
     applied_updates: Count | None = None  # The run folders of earlier releases lack it.
     skipped_updates: Count = 0
     updates_a_second: float | None = None  # The current rate.
+    recent_loss: float | None = None  # The mean of the workers' last steps, unless that is not finite.
     finished: bool = False
     servers_end: bool = False  # A server is terminating, which restarts the whole training.
     native: bool | None = None  # The script uses torch.distributed itself.

@@ -9,8 +9,17 @@ import time
 from paceline.base.manifest import scripts
 from paceline.base.terminal import standard_streams
 from paceline.base.terminal.text import own_command, printable
-from paceline.cli import download_command, follow, list_command, logs_command, repeat_options, script_options
-from paceline.client import Client, Submission, TrainingInfo, code_upload, pod_settings
+from paceline.cli import (
+    branch_options,
+    download_command,
+    follow,
+    list_command,
+    logs_command,
+    repeat_options,
+    script_options,
+)
+from paceline.client import Client, Submission, TrainingInfo, base_manifests, code_upload, pod_settings, selection
+from paceline.client.kubectl import Kubectl
 from paceline_core.diagnosis.attempt_progress import Unsaved
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.errors import SpecError
@@ -88,27 +97,48 @@ def resume(options: argparse.Namespace) -> int:
 
 
 def delete(options: argparse.Namespace) -> int:
-    """Delete a training."""
-    Client(options.namespace, options.context).delete(options.name)
-    print(f"deleted {options.name}")
+    """Delete the named trainings, or those with some labels. If a name is wrong, none is deleted."""
+    if bool(options.names) == bool(options.label):
+        raise SpecError(["give either the names of the trainings to delete, or --label NAME=VALUE"])
+    client = Client(options.namespace, options.context)
+    kubectl = Kubectl(options.context)
+    names = [
+        client.get(selection.name_or_address(each, kubectl, options.namespace, None)).name for each in options.names
+    ]
+    if options.label:
+        labeled = ((each.name, each.resource["metadata"].get("labels") or {}) for each in client.list())
+        names = [name for name, labels in labeled if labels.items() >= set(options.label)]
+        if not names:
+            _say(f"no training in namespace {client.namespace} has that label")
+    for name in dict.fromkeys(names):
+        client.delete(name)
+        print(f"deleted {name}", flush=True)
     return 0
 
 
 def _submission(options: argparse.Namespace) -> Submission:
     if options.resume and options.fresh:
         raise SpecError(["--resume continues from the checkpoints that --fresh deletes; remove one of the two options"])
-    script = None if options.from_run else script_options.script_of(options)
-    if options.from_run:
-        submission = repeat_options.submission(options)
+    if options.branch and (options.resume or options.resume_from):
+        raise SpecError(["--branch starts a new run, so it cannot be combined with --resume or --resume-from"])
+    origin = repeat_options.earlier_run(options, options.branch[0]) if options.branch else None
+    earlier = repeat_options.earlier_run(options, options.from_run) if options.from_run else origin
+    script = None if earlier else script_options.script_of(options)
+    if earlier:
+        submission = repeat_options.submission(options, earlier)
+    elif script is None and options.base:
+        raise SpecError([f"--base applies to a script or a command; put its fields into {options.file}"])
     elif script is None:
         submission = Submission.of_manifest(options.file, options.code, options.exclude or ())
     elif isinstance(script, scripts.Command):
         submission = Submission.of_command(script, options.code, options.exclude or ())
     else:
         submission = Submission.of_script(script, options.code, options.exclude or ())
+    if options.base:
+        submission = base_manifests.with_base(submission, options.base, repeat_options.changes(options))
     if options.follow:
         submission = submission.with_held_results()
-    return dataclasses.replace(submission, command=_command_line(options)).with_options(
+    submission = dataclasses.replace(submission, command=_command_line(options)).with_options(
         options.name,
         options.image,
         options.queue,
@@ -132,6 +162,7 @@ def _submission(options: argparse.Namespace) -> Submission:
         keep_failed_pods=options.keep_failed_pods,
         discard_results=bool(options.discard_results),
     )
+    return branch_options.in_submission(submission, origin, options.branch[1], options.name) if origin else submission
 
 
 def _command_line(options: argparse.Namespace) -> str:

@@ -16,7 +16,7 @@ FRESH_BY_DEFAULT = (
 )
 READ_STORAGE = ("logs", "download")  # These commands also take a deleted training.
 # A manifest states these itself, so their defaults in pyproject.toml are for scripts.
-OF_SCRIPTS = (*script_options.OPTIONS, "image", "name", "code", "code_store")
+OF_SCRIPTS = (*script_options.OPTIONS, "image", "name", "code", "code_store", "base")
 
 
 def add(
@@ -35,6 +35,11 @@ def add(
     )
     everywhere = "the trainings of all namespaces, and the runs in the storage's subfolders"
     listing.add_argument("-A", "--all-namespaces", action="store_true", help=everywhere)
+    _add_label(listing, "only the runs with this label")
+    sort = "sort by loss, step, duration, incidents, gpu-hours or a reported value, such as eval_accuracy, lowest first"
+    listing.add_argument("--sort", metavar="FIGURE", help=sort)
+    listing.add_argument("--reverse", action="store_true", help="reverse the order")
+    listing.add_argument("--arguments", action="store_true", help="show the arguments in which the runs differ")
     add_volume_user(listing)
     listing.add_argument("-o", "--output", choices=("text", "json"), default="text", help="text, or a JSON array")
     logs = command("logs", "print the log of a training in the cluster")
@@ -51,6 +56,8 @@ def add(
     add_volume_user(logs)
     download = command("download", "download a training's final weights and the files that its script wrote")
     download.add_argument("name", metavar="NAME", help="a training's name, a run's ID, STORAGE/NAME or STORAGE/ID")
+    paths = "download only these files or folders, such as out/config.json or 'out/*.safetensors'"
+    download.add_argument("paths", nargs="*", metavar="PATH", help=paths)
     download.add_argument("-o", "--output", type=Path, metavar="DIR", help="target folder (default: runs/NAME-ID)")
     download.add_argument("--overwrite", action="store_true", help="replace files that have other contents")
     stored = download.add_mutually_exclusive_group()
@@ -59,10 +66,18 @@ def add(
     for name, summary in (
         ("suspend", "remove a training's pods, after a last checkpoint if it saves them"),
         ("resume", "resume a suspended training"),
-        ("delete", "delete a training and its pods, but not its checkpoints, results or record"),
     ):
         command(name, summary).add_argument("name", metavar="NAME", help="a training's name, or its run's ID")
+    delete = command("delete", "delete trainings and their pods, but not their checkpoints, results or records")
+    delete.add_argument("names", nargs="*", metavar="NAME", help="a training's name, or its run's ID")
+    _add_label(delete, "delete the trainings with this label")
     return submit
+
+
+def _add_label(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument(
+        "-l", "--label", type=script_options.assignment, action="append", metavar="NAME=VALUE", help=text
+    )
 
 
 def add_volume_user(parser: argparse.ArgumentParser) -> None:
@@ -94,8 +109,8 @@ def _add_submit(submit: argparse.ArgumentParser, given: Callable[[str], Path]) -
     option("--secret", action="append", metavar="NAME", help="give the workers a Secret's keys as variables")
     option("--volume", action="append", metavar="CLAIM:/PATH[:ro]", help="mount a volume claim in the workers")
     option("--service-account", metavar="NAME", help="service account of the pods")
-    label = "label the training and its pods"
-    option("--label", type=script_options.assignment, action="append", metavar="NAME=VALUE", help=label)
+    _add_label(submit, "label the training and its pods")
+    option("--base", type=Path, metavar="FILE", help="a partial manifest, such as a node pool and a time limit")
     option("--code", type=Path, metavar="DIR", help="folder to send (default for a script: the current directory)")
     option("--exclude", action="append", metavar="PATTERN", help="leave out files, as a line of .gitignore does")
     not_kept = "do not keep these files of the working directory, such as data/"
@@ -135,7 +150,8 @@ def _with_cluster(
 
         defaults = project_defaults.read(submit)
         options.default_storage = defaults.get("storage")
-        if parser is submit and not options.from_run:
+        options.default_env = defaults.get("env", ())
+        if parser is submit and not (options.from_run or options.branch):
             asked_for_fresh = options.fresh
             project_defaults.apply(options, defaults, _without_defaults(options))
             if options.fresh and not asked_for_fresh:

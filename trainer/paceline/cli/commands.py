@@ -252,7 +252,7 @@ def _validate(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from paceline.cli import resume_options
+    from paceline.cli import branch_options, resume_options
     from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of, root_of
     from paceline.launch.local.background_output import in_background
     from paceline.launch.local.display import JsonDisplay, TextDisplay
@@ -261,6 +261,8 @@ def _run(options: argparse.Namespace) -> int:
     from paceline.launch.local.run import run
     from paceline.training.checkpoint.storage.lookup import place_of
 
+    if options.branch and (options.resume or options.replay):
+        raise SpecError(["--branch starts a new run, so it cannot be combined with --resume or --replay"])
     kept_run = resume_options.kept_run(options.resume)
     if options.words:
         options.file = Path(scripts.program_of(options.words))
@@ -272,8 +274,16 @@ def _run(options: argparse.Namespace) -> int:
                 [f"--{refused} does not apply to a command, which saves and loads its own files; remove it"]
             )
     if inherited := resume_options.inherit(options):
-        standard_streams.say(printable(f"options of the resumed run: {shlex.join(inherited)}", LONGEST))
+        standard_streams.say(
+            printable(
+                f"options of the {'earlier' if options.branch else 'resumed'} run: {shlex.join(inherited)}", LONGEST
+            )
+        )
     text = _with_options(_manifest_text(options), options)
+    if options.branch:
+        text = branch_options.in_local_manifest(text, options.file, *options.branch)
+    elif kept_run:
+        text = branch_options.as_resumed(text, options.file, options.resume)
     training = manifest.one(text, options.file)
     slow = parse_slow(options.slow)
     kills = tuple(map(PlannedKill.parse, options.kill))

@@ -37,6 +37,7 @@ def page(runs: Sequence[Run]) -> str:
     sections = [
         _differences(runs, compared),
         comparison.figures(compared),
+        comparison.reported_curves(compared),
         comparison.losses(compared),
         comparison.phases(compared),
         *(code_sections.grown_lines(compared[0], run) for run in compared[1:]),

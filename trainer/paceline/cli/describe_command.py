@@ -2,6 +2,7 @@
 
 import shutil
 import tempfile
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from paceline.diagnosis.reports.sources import run_folders
 from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline.diagnosis.reports.story import run_story, story_text
 from paceline_core.errors import SpecError
+from paceline_core.manifest import validation
 from paceline_core.manifest.run_policy import PODS_KEPT
 from paceline_core.result import Result
 from paceline_core.story import events, run_ids
@@ -39,15 +41,22 @@ def describe(finder: RunFinder, name: str | None, output: str) -> None:
         evidence = run.evidence() if run and output == "json" else None
         training = None if isinstance(found, Run) else found
         described = run.description() if run else records.described(training)
+        branch = None
+        with suppress(SpecError):  # An observed job has no manifest.
+            spec = (found.training() if isinstance(found, Run) else validation.training(found.resource)).spec
+            branch = spec.run_policy.branch
     if output == "json":
         run_id = run_ids.short(described.uid) if described else ""
-        more = {"id": run_id or None, "description": described, "evidence": evidence}
+        more: dict[str, object] = {"id": run_id or None, "description": described, "evidence": evidence}
+        more["branch"] = branch and branch.model_dump()
         print(json_text.dumps(story_text.to_json(story) | msgspec.to_builtins(more), indent=1))
         return
     width = max(LEAST_WIDTH, min(MAX_WIDTH, shutil.get_terminal_size((MAX_WIDTH, 0)).columns))
     print("\n".join(story_text.lines(story, width, state=training.phase if training else "")))
     if described is not None:
         print("", *what_ran.lines(described), sep="\n")
+    if branch is not None:
+        print("", *what_ran.origin(branch), sep="\n")
     for condition in training.status.get("conditions", ()) if training else ():
         if condition["type"] in NOTICES:
             notice = printable(NOTICES[condition["type"]] + condition["message"], LONGEST)

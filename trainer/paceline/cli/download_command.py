@@ -38,14 +38,19 @@ def download(options: argparse.Namespace) -> int:
         if options.list:
             return _print_trainings(stored.listed(api))
         with progress_bar() as on_progress:
-            downloaded = stored.download(api, Target(options.output, options.overwrite, on_progress))
+            downloaded = stored.download(api, Target(options.output, options.overwrite, on_progress, options.paths))
     else:
         client = Client(options.namespace, options.context)
         if options.list:
             return _print_trainings(client.stored_trainings(name))
         with progress_bar() as on_progress:
             downloaded = client.download(
-                name, options.output, overwrite=options.overwrite, on_progress=on_progress, stored_id=options.id
+                name,
+                options.output,
+                overwrite=options.overwrite,
+                on_progress=on_progress,
+                stored_id=options.id,
+                paths=options.paths,
             )
     print(printable(summary(downloaded), LONGEST))
     return 0

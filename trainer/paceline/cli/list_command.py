@@ -3,7 +3,7 @@
 import argparse
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -11,12 +11,14 @@ from typing import Any
 import msgspec
 
 from paceline.base import json_text
+from paceline.base.manifest import arguments
 from paceline.base.terminal import slow_work, standard_streams
 from paceline.base.terminal.text import own_command, printable
 from paceline.client import Client, TrainingInfo, records
 from paceline.client.api import Api
 from paceline.client.records import RecordAddress
 from paceline.diagnosis.reports import formatting
+from paceline_core.diagnosis.reported import evaluation_loss
 from paceline_core.errors import SpecError
 from paceline_core.story import events, run_ids, summary
 from paceline_core.story.summary import RunSummary
@@ -28,6 +30,14 @@ DAMAGED = "Damaged"
 COLUMNS = ("NAME", "PHASE", "ID", "STARTED (UTC)", "DURATION", "STEP", "LOSS", "INCIDENTS", "GPU-HOURS")
 LIVE_COLUMNS = ("WORKERS", "PROGRESS", "SLOWEST", "REASON")  # Shown if the cluster has a training.
 SHOWN_PROBLEMS = 5
+SHOWN_ARGUMENTS = 20
+FIGURES: dict[str, Callable[[RunSummary], float | None]] = {
+    "loss": lambda figures: figures.best_known_loss,
+    "step": lambda figures: figures.step,
+    "duration": lambda figures: figures.until - figures.started,
+    "incidents": lambda figures: figures.incidents,
+    "gpu-hours": lambda figures: figures.gpu_seconds,
+}
 
 
 @dataclass(frozen=True)
@@ -51,7 +61,7 @@ class Row:
 
 
 def list_runs(options: argparse.Namespace) -> int:
-    """Print the runs, newest first. Raises SpecError."""
+    """Print the runs, by default the newest first. Raises SpecError."""
     address = options.address or options.default_storage
     record = RecordAddress.of_address(address, options.run_as_user) if address else None
     if options.address and "://" not in address and not os.path.isdir(address):
@@ -70,10 +80,20 @@ def list_runs(options: argparse.Namespace) -> int:
             _say(f"warning: the cluster's trainings are not shown: {error}")
     stored = _stored(record, api, options) if record else []
     rows = sorted(_merged(live, stored), key=lambda row: row.figures.started if row.figures else 0.0, reverse=True)
+    has_any = bool(rows)
+    rows = [row for row in rows if (row.figures.labels if row.figures else {}).items() >= set(options.label or ())]
+    rows = _sorted(rows, options.sort, options.reverse) if options.sort else rows[:: -1 if options.reverse else 1]
+    differing = arguments.differences([row.figures.command if row.figures else () for row in rows])
     if options.output == "json":
-        print(json_text.dumps([_to_json(row) for row in rows]))
+        own = ({name: values[index] for name, values in differing.items()} for index in range(len(rows)))
+        print(json_text.dumps([_to_json(row) | {"arguments": each} for row, each in zip(rows, own, strict=True)]))
     elif rows:
-        _print_table(rows, options.all_namespaces)
+        more = dict(list(differing.items())[:SHOWN_ARGUMENTS]) if options.arguments else {}
+        if options.sort and options.sort not in FIGURES:
+            more[options.sort] = [_shown(row.figures, options.sort) for row in rows]
+        _print_table(rows, options.all_namespaces, more)
+    elif has_any:
+        _say("no run has that label")
     elif record is not None:
         _say(
             f"there are no runs in {record.location.url}"
@@ -89,12 +109,33 @@ def list_runs(options: argparse.Namespace) -> int:
     return 0
 
 
+def _sorted(rows: Sequence[Row], figure: str, is_reversed: bool) -> list[Row]:
+    """Return the rows by a figure. Those without a finite one come last. Raises SpecError if no run has it."""
+    names = {name: None for row in rows if row.figures for name in row.figures.reported}
+    if rows and figure not in FIGURES and figure not in names:
+        raise SpecError([f"--sort {figure}: no run has that figure; use one of {', '.join([*FIGURES, *names][:30])}"])
+    read = FIGURES.get(figure, lambda figures: figures.reported.get(figure))
+
+    def key(row: Row) -> tuple[bool, bool, float]:
+        if row.figures is None or (value := read(row.figures)) is None:
+            return True, True, 0.0
+        # The loss of an evaluation and that of the training do not compare.
+        return False, figure == "loss" and not evaluation_loss(row.figures.reported), -value if is_reversed else value
+
+    return sorted(rows, key=key)
+
+
+def _shown(figures: RunSummary | None, name: str) -> str:
+    return formatting.figure(figures.reported[name]) if figures and name in figures.reported else UNKNOWN
+
+
 def _of_training(training: TrainingInfo, namespace: str) -> Row:
     status = training.status
     told = events.of_status(status)
     if told.started is None:  # It has no ledger, as before its first pods.
         told = msgspec.structs.replace(told, started=training.created.timestamp())
-    figures = summary.of_events(told, time.time(), status.get("loss"), records.described(training).gpus)
+    figures = summary.of_events(told, time.time(), status.get("loss"), records.described(training))
+    figures = msgspec.structs.replace(figures, reported=status.get("reported", {}))
     if figures.step is None:
         figures = msgspec.structs.replace(figures, step=status.get("step"))
     return Row(training.name, training.uid, training.resource["metadata"].get("namespace", namespace), figures, status)
@@ -119,25 +160,35 @@ def _stored(record: RecordAddress, api: Api | None, options: argparse.Namespace)
 
 
 def _merged(live: Sequence[Row], stored: Sequence[Row]) -> list[Row]:
-    """Return each run once. A training's status is newer than its record."""
-    addresses = {row.uid: row.address for row in stored}
+    """Return each run once. A training's status is newer than its record, but has fewer of the model's figures."""
+
+    def completed(row: Row) -> Row:
+        other = by_uid.get(row.uid)
+        if other is None or other.figures is None or row.figures is None:
+            return replace(row, address=other.address if other else "")
+        # The status leaves out a value that is not finite, and may lack the last ones of a training that has ended.
+        own, recorded = row.figures.reported, other.figures.reported
+        reported = own | recorded if other.figures.result else recorded | own
+        figures = msgspec.structs.replace(row.figures, reported=reported, loss=other.figures.loss or row.figures.loss)
+        return replace(row, address=other.address, figures=figures)
+
+    by_uid = {row.uid: row for row in stored}
     existing = {row.uid for row in live}
-    return [
-        *(replace(row, address=addresses.get(row.uid, "")) for row in live),
-        *(row for row in stored if row.uid not in existing),
-    ]
+    return [*map(completed, live), *(row for row in stored if row.uid not in existing)]
 
 
-def _print_table(rows: Sequence[Row], has_namespaces: bool) -> None:
+def _print_table(rows: Sequence[Row], has_namespaces: bool, more: Mapping[str, Sequence[str]]) -> None:
     has_live = any(row.status is not None for row in rows)
-    table = [[*(["NAMESPACE"] if has_namespaces else []), *COLUMNS, *(LIVE_COLUMNS if has_live else ())]]
-    for row in rows:
+    table = [[*(["NAMESPACE"] if has_namespaces else []), *COLUMNS, *more, *(LIVE_COLUMNS if has_live else ())]]
+    for index, row in enumerate(rows):
         cells = [*([row.namespace or UNKNOWN] if has_namespaces else []), *_cells(row)]
+        cells += [values[index] for values in more.values()]
         if has_live:
             status = row.status or {}
             cells += [status.get("workers", {}).get("summary", "")]
             cells += [status.get(name, "") for name in ("progress", "slowestWorker", "reason")]
-        table.append([printable(str(cell), CELL_LENGTH) for cell in cells])
+        table.append(cells)
+    table = [[printable(str(cell), CELL_LENGTH) for cell in cells] for cells in table]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for cells in table:
         print("   ".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip())
@@ -150,12 +201,14 @@ def _cells(row: Row) -> list[str]:
     figures = row.figures
     if figures is None:
         return names + [UNKNOWN] * (len(COLUMNS) - len(names))
+    loss = UNKNOWN if figures.loss is None else f"{figures.loss:.4g}"
+    name = evaluation_loss(figures.reported)
     return [
         *names,
         f"{datetime.fromtimestamp(figures.started, UTC):%Y-%m-%d %H:%M}",
         formatting.duration(max(0.0, figures.until - figures.started)),
         UNKNOWN if figures.step is None else f"{figures.step}{'' if figures.is_own_step else '*'}",
-        UNKNOWN if figures.loss is None else f"{figures.loss:.4g}",
+        f"{_shown(figures, name)} (eval)" if name else loss,
         f"{figures.incidents}{'+' if figures.may_have_more_incidents else ''}",
         UNKNOWN if figures.gpu_seconds is None else f"{figures.gpu_seconds / 3600:.2f}",
     ]
@@ -181,7 +234,10 @@ def _to_json(row: Row) -> dict[str, Any]:
         "seconds": round(max(0.0, figures.until - figures.started), 1),
         "step": figures.step,
         "is_own_step": figures.is_own_step,
-        "loss": figures.loss,
+        "loss": figures.best_known_loss,
+        "training_loss": figures.loss,
+        "reported": figures.reported,
+        "labels": figures.labels,
         "incidents": figures.incidents,
         "may_have_more_incidents": figures.may_have_more_incidents,
         "gpu_hours": None if figures.gpu_seconds is None else figures.gpu_seconds / 3600,

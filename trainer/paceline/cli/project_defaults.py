@@ -11,7 +11,7 @@ from paceline.base.files import bounded_reading
 from paceline_core.errors import SpecError
 
 FILE = "pyproject.toml"
-NO_DEFAULT = ("help", "dry-run", "list-files", "resume-from", "from")
+NO_DEFAULT = ("help", "dry-run", "list-files", "resume-from", "from", "branch")
 COMMAND_LINE_ONLY = ("take-over", "set-volume-group")
 
 

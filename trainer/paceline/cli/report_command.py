@@ -20,6 +20,7 @@ from paceline.diagnosis.reports import (
     loss_curves,
     machine,
     rendering,
+    reported_values,
     sections,
     steps_csv,
     what_ran,
@@ -135,12 +136,14 @@ def _losses(run: Run, story: Story, steps: steps_csv.StepCurves, is_downloaded: 
     if stored is not None and not stored.is_by_step and (archived or not (logged.begin or stored.restarts)):
         stored = None  # The step log has the same steps, with their numbers.
     curves = loss_curves.joined(*archived, stored or logged)
-    if is_downloaded and (whole := story_losses.of_story(story)).workers:
+    whole = story_losses.of_story(story)
+    if is_downloaded and whole.workers:
         # A record has only the recent steps of its last attempt, and gets them now and then.
         is_incomplete = whole.restarts or not logged.workers or logged.begin > whole.begin or logged.end < whole.end
         others = (each for each in logged.curves if (each.quantity, each.optimizer) != ("loss", 1))
         if is_incomplete:
             curves = replace(whole, curves=(*whole.curves, *(others if whole.has_own_steps else ())))
+    curves = replace(curves, reported=whole.reported or curves.reported)
     spans = {attempt.number: attempt.spans for attempt in story.attempts if attempt.spans}
     replaced = (cost.incident for cost in story.costs if cost.incident.action == REPLACED)
     return curves.with_restarts(
@@ -155,7 +158,9 @@ def _is_downloaded(run: Run, result: Result) -> bool:
 def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
     code = list(filter(None, (code_sections.costly_lines(facts), code_sections.flame_graphs(facts))))
     if not facts.steps.workers:
-        earlier = [sections.loss(facts)] if facts.losses.curves else []
+        earlier = list(
+            filter(None, (sections.loss(facts) if facts.losses.curves else None, reported_values.section(facts)))
+        )
         has_ended = snapshot.phase not in UNFINISHED
         return [
             sections.without_steps(facts, snapshot.phase, has_ended),
@@ -165,6 +170,7 @@ def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
         ]
     candidates = [
         sections.loss(facts),
+        reported_values.section(facts),
         sections.waiting(facts),
         heat_map.section(facts),
         *code,

@@ -6,6 +6,7 @@ import shlex
 from datetime import timedelta
 from pathlib import Path
 
+from paceline.base.manifest import arguments
 from paceline.cli import script_options
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST, Run
 from paceline.launch.local.run_options import OPTIONS, RunOptions
@@ -33,16 +34,22 @@ def given(options: argparse.Namespace) -> RunOptions:
 
 
 def inherit(options: argparse.Namespace) -> list[str]:
-    """Fill in the options of the resumed run that the command line leaves out, and return them. Raises SpecError."""
-    folder = _run_folder(options.resume) if options.resume else None
+    """Fill in the options of the earlier run that the command line leaves out, and return them. Raises SpecError.
+
+    The arguments of a branch change the earlier ones, and those of a resume take their place.
+    """
+    run = options.branch[0] if options.branch else options.resume
+    folder = _run_folder(run) if run else None
     if folder is None:
         return []
     earlier = RunOptions.read(folder)
+    if options.branch and options.arguments and earlier.file == options.file.name:
+        options.arguments = arguments.replaced([earlier.file, *(earlier.arguments or ())], options.arguments)[1:]
     missing = earlier.missing_from(given(options))
     vars(options).update(missing.model_dump(exclude={"file", "run_id"}, exclude_none=True))
     if missing.checkpoint_every is not None:
         options.checkpoint_every = script_options.interval(missing.checkpoint_every)
-    if earlier.storage is not None and not os.path.isdir(folder / FOLDER):
+    if earlier.storage is not None and options.resume and not os.path.isdir(folder / FOLDER):
         if options.storage is None:
             cure = shlex.join(["--storage", earlier.storage])
             raise SpecError([f"{options.resume}: saved its checkpoints elsewhere; to continue there, add {cure}"])

@@ -37,7 +37,7 @@ class CommandParser(argparse.ArgumentParser):
         takes_command = self.get_default("words") is not None
         if self.get_default("arguments") is None or end == len(words):
             options, unknown = super().parse_known_args(words, namespace)
-        elif takes_command and getattr(super().parse_known_args(own)[0], "from_run", None):
+        elif takes_command and _repeats(super().parse_known_args(own)[0]):
             options, unknown = super().parse_known_args(own, namespace)
             options.arguments = rest
         elif takes_command and super().parse_known_args(own)[0].file is None:
@@ -50,12 +50,17 @@ class CommandParser(argparse.ArgumentParser):
             options.arguments = rest
         else:
             options, unknown = super().parse_known_args(words, namespace)
-        has_job = not takes_command or options.file is not None or options.words or getattr(options, "from_run", None)
+        has_job = not takes_command or options.file is not None or options.words or _repeats(options)
         if not has_job and "_ARGCOMPLETE" not in os.environ:
             self.error("the following arguments are required: FILE, or -- COMMAND")
         if takes_command and unknown and not os.path.exists(options.file or ".") and shutil.which(options.file):
             self.error(f"{options.file} is a program; to run a command, put -- before it")
         return options, unknown
+
+
+def _repeats(options: argparse.Namespace) -> bool:
+    """Return True if `submit` takes its job from an earlier run."""
+    return "from_run" in options and bool(options.from_run or options.branch)
 
 
 def _is_manifest(word: str) -> bool:
@@ -113,9 +118,11 @@ def add_checkpoint_interval(parser: argparse.ArgumentParser) -> None:
 
 
 def add_run_policy(parser: argparse.ArgumentParser) -> None:
-    """Add --keep-progress and --stall-timeout."""
+    """Add --keep-progress, --branch and --stall-timeout."""
     text = "have an unmodified script save before it is stopped, and resume from there"
     parser.add_argument("--keep-progress", action="store_true", default=None, help=text)
+    text = "begin at the newest checkpoint of a run with --keep-progress, or at that of STEP, with these settings"
+    parser.add_argument("--branch", type=_run_and_step, metavar="RUN[@STEP]", help=text)
     text = "restart the job once all its ranks have stood still for this long, such as 90s or 10m (default: never)"
     parser.add_argument("--stall-timeout", type=seconds, metavar="TIME", help=text)
 
@@ -162,6 +169,15 @@ def seconds(text: str) -> int:
     if match is None:
         raise argparse.ArgumentTypeError(f"{text!r} is not a time; use one such as 90s, 10m or 1h")
     return int(match[1]) * SECONDS[match[2] or "s"]
+
+
+def _run_and_step(text: str) -> tuple[str, int | None]:
+    run, _, step = text.rpartition("@")
+    if not run or "/" in step:
+        return text, None
+    if not re.fullmatch(r"[1-9][0-9]{0,8}", step):
+        raise argparse.ArgumentTypeError(f"{step!r} is not a step; use a whole number, as in {run}@500")
+    return run, int(step)
 
 
 def _quantity(text: str) -> str:

@@ -4,9 +4,11 @@ import hashlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatch
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+
+from pathspec import GitIgnoreSpec
 
 from paceline.base import json_text
 from paceline.client.storage import Storage
@@ -28,11 +30,24 @@ class Download:
 
     Both methods raise SpecError. If several pods wrote a file with the same name, only the latest attempt's copies are
     used. If those copies differ, the first worker's keeps the name and the others go to POD/NAME. Weights come only
-    from the latest attempt.
+    from the latest attempt. With `paths`, which are patterns from the top folder on, only those files are downloaded.
     """
 
-    def __init__(self, target: Path, overwrite: bool = False, on_progress: OnProgress = lambda *_: None) -> None:
+    def __init__(
+        self,
+        target: Path,
+        overwrite: bool = False,
+        on_progress: OnProgress = lambda *_: None,
+        paths: Sequence[str] = (),
+    ) -> None:
         self.target = target
+        try:
+            self._wanted = {
+                each: GitIgnoreSpec.from_lines([f"/{PurePosixPath(each)}"]) for each in paths if each != "."
+            }
+        except ValueError as error:
+            raise SpecError([f"{error}; correct that pattern"]) from None
+        self._wants_weights = any(map(self._is_wanted, weight_files.WHOLE))
         self.indexes: dict[str, Index] = {}  # Of the pods whose files have arrived.
         self.damaged: dict[str, str] = {}  # What is wrong with each file that did not arrive, by its SHA-256.
         self._staging = target / STAGING
@@ -48,10 +63,12 @@ class Download:
         `store` is a pod, or the training's storage if `uid` is given.
         """
         try:
-            plan = _plan(self.indexes | dict(indexes))
+            plan = self._selected(_plan(self.indexes | dict(indexes)))
             self._check(plan)
             needed = {file.sha256 for name, file in plan.items() if self._present.get(name) != file.sha256}
-            needed |= {file.sha256 for file in _weights(self.indexes | dict(indexes)) if _is_part(file)}
+            needed |= {
+                file.sha256 for file in _weights(self.indexes | dict(indexes)) if _is_part(file) and self._wants_weights
+            }
             missing = {
                 file.sha256: (file.path(uid, pod), file)
                 for pod, index in indexes.items()
@@ -76,8 +93,9 @@ class Download:
         if not self.indexes:
             return []
         try:
-            merged = self._merged_weights()
-            plan = _plan(self.indexes, merged or [])
+            merged = self._merged_weights() if self._wants_weights else []
+            whole = _plan(self.indexes, merged or [])
+            plan = self._selected(whole)
             self._check(plan)
             placed: dict[str, Path] = {}
             for name, file in plan.items():
@@ -96,6 +114,9 @@ class Download:
             shutil.rmtree(self._staging)
         except OSError as error:
             raise self._unwritable(error) from None
+        if unknown := [path for path, spec in self._wanted.items() if not any(spec.match_files(plan))]:
+            names = ", ".join(sorted({"/".join(name.split("/")[:2]) for name in whole})[:20])
+            raise SpecError([f"no result matches {unknown[0]}; give a path from the top folder, which has {names}"])
         return [self.target / name for name in plan]
 
     def has_part(self, pod: str) -> bool:
@@ -109,6 +130,12 @@ class Download:
         pods = next(iter(latest.values())).pods if roles else []
         done = {pod for pod, index in latest.items() if index.state is PodState.SUCCEEDED or self.has_part(pod)}
         return [pod for pod in pods if pod.startswith(roles) and pod not in done]
+
+    def _is_wanted(self, name: str) -> bool:
+        return not self._wanted or any(spec.match_file(name) for spec in self._wanted.values())
+
+    def _selected(self, plan: Mapping[str, ResultFile]) -> dict[str, ResultFile]:
+        return {name: file for name, file in plan.items() if self._is_wanted(name)}
 
     def _check(self, plan: Mapping[str, ResultFile]) -> None:
         """Raise SpecError if a file would leave the target, or replace one with other contents."""

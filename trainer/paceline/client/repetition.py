@@ -3,11 +3,11 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from paceline.base.manifest import cluster_checks, scripts
+from paceline.base.manifest import arguments, cluster_checks, scripts
 from paceline.client import code_delivery, pod_settings, shared_claims, shared_dirs
 from paceline.client.code_files import CodeFiles
 from paceline.client.pod_settings import STORAGE_FOLDER, Object
@@ -32,7 +32,7 @@ NOT_DESCRIBED = (
 class Changes:
     """The options that change a repeated run. None keeps the earlier value."""
 
-    arguments: Sequence[str] = ()  # They are added to the end of the command.
+    arguments: Sequence[str] = ()  # They are added to the command, and replace its options of the same names.
     env: Mapping[str, str] = field(default_factory=dict)
     workers: int | None = None
     strategy: str | None = None
@@ -43,6 +43,7 @@ class Changes:
     code: Path | None = None
     exclude: Sequence[str] = ()
     storage: str | None = None
+    default_env: Mapping[str, str] = field(default_factory=dict)  # Used only for the values that the record hides.
 
 
 def as_submitted(described: Description) -> Object | None:
@@ -79,24 +80,29 @@ def submission(described: Description, changes: Changes) -> Submission:
     if document is None:
         raise SpecError([f"{run}: {NOT_DESCRIBED}"])
     earlier = described.submitted
+    trainer = pod_settings.trainer_of(document)
+    ignores_arguments = changes.arguments and _ignores_arguments(trainer)
+    if changes.arguments:
+        program = trainer["command"] if trainer.get("args") else []
+        words = arguments.replaced(
+            [*trainer["command"], *trainer.get("args", ())], list(map(scripts.literal, changes.arguments))
+        )
+        trainer |= {"command": words[: len(program)], "args": words[len(program) :]} if program else {"command": words}
+    supplied = {name: changes.default_env[name] for name, _ in _missing(document, {}) if name in changes.default_env}
+    changes = replace(changes, env=supplied | dict(changes.env))
     problems = [
         f"{run}: {text}; give it again with --env {name}=VALUE" for name, text in _missing(document, changes.env)
     ]
     if earlier.code_sha256 and not earlier.code_address and changes.code is None:
         commit = f" at commit {earlier.commit[:12]}" if earlier.commit else ""
         problems.append(f"{run}: its code was deleted with it, because it had no --storage; give --code DIR{commit}")
-    if changes.arguments and _ignores_arguments(pod_settings.trainer_of(document)):
+    if ignores_arguments:
         fix = "edit the manifest that --dry-run prints, or pass a variable with --env"
         problems.append(f"{run}: its command is a shell's -c, which would ignore the words after --; {fix}")
     if problems:
         raise SpecError(problems)
     document = _filled(document, changes.env)
-    _set_variables(document, changes.env)
-    _resize(document, changes)
-    if changes.arguments:
-        words = [scripts.literal(word) for word in changes.arguments]
-        trainer = pod_settings.trainer_of(document)
-        trainer["args" if trainer.get("args") else "command"] += words
+    apply(document, changes)
     document["spec"].get("runPolicy", {}).pop("suspend", None)
     keeps_storage = changes.storage is None or changes.storage.rstrip("/") == earlier.storage
     if earlier.storage and not keeps_storage:
@@ -175,7 +181,9 @@ def _set_variables(document: Object, given: Mapping[str, str]) -> None:
             container["env"] = list(variables.values())
 
 
-def _resize(document: Object, changes: Changes) -> None:
+def apply(document: Object, changes: Changes) -> None:
+    """Set a valid manifest's variables, size and strategy, as far as `changes` has them."""
+    _set_variables(document, changes.env)
     spec = document["spec"]
     settings = {"replicas": changes.workers, "collectGarbageEverySteps": changes.collect_garbage_every}
     spec["workers"] |= {name: value for name, value in settings.items() if value is not None}

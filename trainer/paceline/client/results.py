@@ -36,10 +36,12 @@ class Target:
     folder: Path | None = None
     overwrite: bool = False
     on_progress: OnProgress = lambda *_: None
+    paths: Sequence[str] = ()  # The patterns of the wanted files. Without any, all are wanted.
 
     def download(self, name: str, uid: str, suffix: str = "") -> Download:
         """Return a download of the training with this name and UID. `suffix` extends the default folder's name."""
-        return Download(self.folder or RUNS / f"{name}-{run_ids.short(uid)}{suffix}", self.overwrite, self.on_progress)
+        folder = self.folder or RUNS / f"{name}-{run_ids.short(uid)}{suffix}"
+        return Download(folder, self.overwrite, self.on_progress, self.paths)
 
     def finish(self, download: Download) -> list[Path]:
         """Finish a download, and return the paths of its files.

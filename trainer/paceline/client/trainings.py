@@ -152,6 +152,7 @@ class Client:
         overwrite: bool = False,
         on_progress: OnProgress = lambda *_: None,
         stored_id: str | None = None,
+        paths: Sequence[str] = (),
     ) -> Downloaded:
         """Download a training's results, also while it runs, after it has failed, and after it is deleted.
 
@@ -163,8 +164,9 @@ class Client:
             overwrite: Replace files that have other contents, instead of refusing to download.
             on_progress: Called with the bytes received, and the bytes known to be needed.
             stored_id: The ID of one of `stored_trainings`, or its start, to download that one.
+            paths: Download only these files and folders, which may be patterns such as `out/*.json`.
         """
-        target = Target(None if folder is None else Path(folder), overwrite, on_progress)
+        target = Target(None if folder is None else Path(folder), overwrite, on_progress, paths)
         resource = self.api.get(TRAININGS, name)
         if stored_id:
             return Stored(self._stored(name, resource).location, stored_id, is_prefix=True).download(self.api, target)
@@ -179,6 +181,8 @@ class Client:
         if not training.holds_results or training.phase == "Succeeded":
             gone = f"{name} has no storage, so its results end with its pods; submit it with --storage"
             raise SpecError([training.lost_results or gone])
+        if paths:
+            raise SpecError([f"{name} has no storage, so the files that are left out would be lost; download them all"])
         if not training.has_ended:
             standard_streams.say(f"{name} has no storage, so this waits until it ends")
         held = HeldResults(self.api, training, target)

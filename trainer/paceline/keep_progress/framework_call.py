@@ -29,6 +29,7 @@ from paceline.base.files import mounts
 from paceline.keep_progress import checkpoint_files, fingerprints, saves
 from paceline.keep_progress._torch import process_group
 from paceline.keep_progress._torch.deferred_files import DeferredFile, Writer
+from paceline.keep_progress.branch import OwnSettings
 from paceline.keep_progress.data_position import DataPosition
 from paceline.keep_progress.extra_saves import ExtraSaves, checkpoint_bytes
 from paceline.keep_progress.keeper import Keeper
@@ -56,6 +57,9 @@ RANDOM_WORKERS = (
 NO_ROOM = "a rank cannot save the finished training in {folder}, which may lack the room"
 UNFINISHED = "no restart resumes from step {step}, because not all ranks have finished their part of its save"
 DELETES = "it deletes {file} from its checkpoints, so a crash loses the steps since the last stop"
+BRANCHING = "paceline: branching from %s at step %d, with its checkpoint %s; what differs: %s"
+NEW_RATE = "paceline: the learning rate is now %.4g, and was %.4g in that run%s"
+NEXT_EPOCH = "; the data or its batches differ, so the next epoch begins"
 log = logging.getLogger("paceline")
 
 
@@ -98,11 +102,14 @@ class FrameworkCall:
         self.plan = StartPlan()
         self.part: RankPart | None = None  # Of the save from which this call resumes, until it is restored.
         self.state: KeptState | None = None  # It exists after `set_up`, unless the script's objects are unreadable.
+        self.own_settings: OwnSettings | None = None  # For a branch, the adapter notes them before anything is loaded.
         self._keeper = keeper
         self._device = device
         self._group = process_group.current()
         self._first_weights: dict[str, str] = {}
         self._unreadable = ""
+        self._objects: TrainedObjects  # They exist once `set_up` has been called.
+        self._note = ""
         self._saves = 0
         self._boundaries = 0
         self._step: int | None = None  # Of the latest boundary.
@@ -130,11 +137,15 @@ class FrameworkCall:
             self._first_weights = fingerprints.of_model(model)
         if warning := self.plan.warning or self._pod_disk_warning():
             self._keeper.warn(warning)
-        if self.checkpoint and self._group.rank == 0:
+        if (branch := self._keeper.settings.branch) and self.plan.is_branch and self._group.rank == 0:
+            differences = "; ".join(branch["differences"]) or "nothing in the command or the manifest"
+            log.warning(BRANCHING, branch["name"], self.plan.step, self.checkpoint, differences)
+        elif self.checkpoint and self._group.rank == 0:
             log.warning("paceline: resuming at step %d, from %s", self.plan.step, self.checkpoint)
         if self.plan.save:
             with self.loading():
-                self.part = RankPart(Path(self.plan.save), self._group.rank, self._device)
+                rank = self._group.rank % self._saved_ranks() if self.plan.is_branch else self._group.rank
+                self.part = RankPart(Path(self.plan.save), rank, self._device)
         self._keeper.begin_agreement(self._group, self._device, Path(self.plan.call).parent)
         return True
 
@@ -147,11 +158,20 @@ class FrameworkCall:
             if not self.plan.save or symptoms.of_error(1, type(error).__name__, str(error)).symptom:
                 raise
             reason = str(error) if type(error) is ValueError else f"{type(error).__name__}: {error}"
+            if self.plan.is_branch:
+                self._keeper.refuse_branch(f"at step {self.plan.step}, {reason}")
             saves.reject(Path(self.plan.save), reason)
             raise SaveRejected(f"the save of step {self.plan.step} cannot be resumed exactly: {reason}") from error
 
+    def keeps_position(self, has_same_batches: bool = True) -> bool:
+        """Return True if a branch continues within the saved epoch, and False if it begins the next one."""
+        is_same = has_same_batches and self.plan.has_same_data and self._saved_ranks() == self._group.size
+        self._note = "" if is_same else NEXT_EPOCH
+        return is_same
+
     def set_up(self, objects: TrainedObjects, callbacks: Sequence[object], others: Mapping[str, object]) -> None:
         """Note the script's state, once the framework has set the training up and has told the callbacks."""
+        self._objects = objects
         with self._unless_unreadable():
             script = ScriptState(callbacks, others, objects.model)
             self.state = KeptState(objects, script, self.data, self._device, is_alone=self._group.size == 1)
@@ -172,6 +192,9 @@ class FrameworkCall:
             if self.state is None:
                 raise ValueError(self._unreadable)
             self.state.restore(self.part)
+            if self.plan.is_branch:
+                self._apply_own_settings()
+        self._keeper.has_begun = True
         self._step = self.plan.step
         self.part = None
 
@@ -220,6 +243,18 @@ class FrameworkCall:
             adapter.delete_old_checkpoints()
         elif self._step is not None and issubclass(error_type, Exception):
             saves.note_failure(Path(self.plan.call), self._step, self._keeper.settings.start)
+
+    def _saved_ranks(self) -> int:
+        return len(list(Path(self.plan.save).glob("rank-*.pt")))
+
+    def _apply_own_settings(self) -> None:
+        if self.own_settings is None:
+            raise ValueError("this release of the framework creates its scheduler where Paceline does not see it")
+        _, optimizers, schedulers, _ = self._objects
+        before = float(optimizers[0].param_groups[0]["lr"])
+        self.own_settings.apply(optimizers, schedulers)
+        if self._group.rank == 0:
+            log.warning(NEW_RATE, float(optimizers[0].param_groups[0]["lr"]), before, self._note)
 
     def _save_extra_if_due(self, adapter: Adapter, step: int, problem: str) -> None:
         model = self.state.model if self.state else None

@@ -29,6 +29,7 @@ from paceline.keep_progress.agreement import RankGroup, StopAgreement
 from paceline.keep_progress.checked_steps import CheckedSteps
 from paceline.keep_progress.stop_folder import VARIABLE, StopFolder, StopSettings, StopStage
 from paceline_core.diagnosis.script_progress import WARNING_LENGTH, Keeping
+from paceline_core.errors import UsageError
 
 RELEASE_SECONDS = 10.0  # After its save, a rank waits this long for the signal that its pod has held back.
 CANNOT_KEEP = "runPolicy.keepProgress cannot keep this script's progress, because {}"
@@ -63,6 +64,7 @@ class Keeper:
     def __init__(self, measured: Callable[[], MeasuredRank | None], distributes: Callable[[], bool]) -> None:
         self.settings = StopSettings.from_environment(os.environ)
         self.calls = 0  # Of frameworks' training loops.
+        self.has_begun = False  # A call has restored a save.
         self.is_signaled = False  # The script's own handler has got the signal.
         self._has_handler = False  # Of its own, when the framework's call began.
         self._folder = StopFolder(self.settings.folder)
@@ -142,8 +144,14 @@ class Keeper:
         os._exit(128 + signal.SIGTERM)
 
     def cannot_keep(self, reason: str) -> None:
-        """Warn that a stop will lose this script's steps."""
+        """Warn that a stop will lose this script's steps. Raises UsageError if it should branch, and has not begun."""
+        self.refuse_branch(reason)
         self.warn(CANNOT_KEEP.format(reason))
+
+    def refuse_branch(self, reason: str) -> None:
+        """Raise UsageError if the training would otherwise begin at step 0 instead of an earlier run's checkpoint."""
+        if self.settings.branch and not self.has_begun:
+            raise UsageError(f"the training cannot branch from {self.settings.branch['name']}: {reason}")
 
     def warn(self, message: str) -> None:
         """Warn in rank 0's log and in the status."""
@@ -197,6 +205,7 @@ class Keeper:
         if reason := self.why_not() or ("" if has_handler else NO_WAY):
             self.cannot_keep(reason)
         else:
+            self.refuse_branch("the script uses neither Trainer nor Lightning; have it load the checkpoint itself")
             self.begin_agreement(process_group.current(), device)
 
     def _end_agreement(self) -> None:

@@ -8,7 +8,9 @@ CALL/                     One call of a training loop: its identity, and how man
         rank-N.pt         Each rank's fingerprints, and the state that the framework leaves out.
         record.json       Rank 0 writes it last. A save without a whole record does not count.
         rejected          Why no attempt may resume from this save.
-succeeded-ATTEMPT-WORKER  The workers that have finished. The last one deletes the folder.
+succeeded-ATTEMPT-WORKER  The workers that have finished. The last one deletes Paceline's own saves.
+
+The save of a checkpoint of the script's own stays as long as that checkpoint, so that a new run can branch from it.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -60,6 +62,11 @@ class Save(NamedTuple):
     def checkpoint(self) -> Path:
         """Return the path of the framework's checkpoint."""
         return self.folder / self.record.checkpoint
+
+    @property
+    def is_of_script(self) -> bool:
+        """Return True if its checkpoint is one of the script's own, and still exists."""
+        return os.path.isabs(self.record.checkpoint) and os.path.exists(self.record.checkpoint)
 
     def problem(self) -> str:
         """Return why no attempt may resume from this save, or "" if one may. Raises OSError."""
@@ -124,10 +131,10 @@ def commit(
     files = {name: checkpoint_files.describe(folder / name, checkpoint_files.names_in(folder / name)) for name in names}
     save = Save(folder, SaveRecord(step, names[0], files, is_last, is_extra))
     (folder / RECORD).write_text(json_text.dumps(asdict(save.record)))
-    older = [each for each in of_call(save.folder.parent) if each.folder != save.folder and not each.problem()]
-    kept = [save.folder, *(each.folder for each in older)][:KEPT_SAVES]
-    if is_extra:  # The newest of the script's own checkpoints stays usable. Its save holds only the ranks' parts.
-        kept += [each.folder for each in older if os.path.isabs(each.record.checkpoint)][:1]
+    older = [each for each in of_call(folder.parent) if each.folder != folder]
+    kept = {folder, *islice((each.folder for each in older if not each.problem()), KEPT_SAVES - 1)}
+    # These hold only the ranks' parts. A checkpoint that is written again, such as last.ckpt, has only the new save.
+    kept |= {each.folder for each in older if each.is_of_script and each.record.checkpoint != names[0]}
     _, token, number = folder.name.split("-")
     for other in calls_in(folder.parent):
         _, other_token, other_number = other.name.split("-")
@@ -169,11 +176,14 @@ def rejection(folder: Path) -> str:
 
 
 def note_success(folder: Path, attempt: str, worker: int, workers: int) -> None:
-    """Note that one worker has finished. Once all have in the same attempt, delete the training's folder."""
+    """Note that one worker has finished. Once all have in the same attempt, delete all that no branch needs."""
     with suppress(OSError):
         (folder / f"succeeded-{attempt}-{worker}").touch()
         if all((folder / f"succeeded-{attempt}-{each}").exists() for each in range(workers)):
-            shutil.rmtree(folder, ignore_errors=True)
+            found = [save for call in calls_in(folder) for save in of_call(call)]
+            unneeded = [save.folder for save in found if not save.is_of_script]
+            for each in unneeded if len(unneeded) < len(found) else [folder]:
+                shutil.rmtree(each, ignore_errors=True)
             folder.parent.rmdir()
 
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paceline.keep_progress import identity, released_checkpoints, saves
+from paceline.keep_progress import branch, identity, released_checkpoints, saves
 from paceline.keep_progress.identity import Identity
 from paceline.keep_progress.stop_folder import StopSettings
 
@@ -42,6 +42,8 @@ class StartPlan(NamedTuple):
     step: int = 0
     is_last: bool = False
     save: str = ""  # The folder of that checkpoint's save. One of release 0.6.0 has none.
+    is_branch: bool = False  # That save is another training's.
+    has_same_data: bool = True
 
 
 def plan_start(settings: StopSettings, position: int, describe: Callable[[], CallDescription]) -> StartPlan:
@@ -70,6 +72,13 @@ def _plan(settings: StopSettings, position: int, call: CallDescription) -> Start
             plan = plan._replace(warning=warning, save=str(save.folder), checkpoint=str(save.checkpoint))
             return plan._replace(step=step, is_last=save.record.is_last)
         refused = refused or {"step": save.record.step, "reason": problem}
+    if settings.branch and position == 1:
+        try:
+            save = branch.origin(settings.branch, folder, call.outputs[0], own)
+        except ValueError as error:
+            return StartPlan(str(error))
+        plan = plan._replace(save=str(save.folder), checkpoint=str(save.checkpoint), step=save.record.step)
+        return plan._replace(is_branch=True, has_same_data=f"-{own.data}-" in save.folder.parent.name)
     if not refused and (
         old := released_checkpoints.newest(call.outputs, settings.run_id, position, call.released_settings)
     ):
@@ -84,6 +93,6 @@ def _other_unfinished_call(folder: Path, own: Identity, start: str) -> dict[str,
         found = saves.of_call(call)
         different = own.differences(Identity(*call.name.split("-")[:-1]))
         if found and different and not found[0].record.is_last and not (call / f"began-{start}").exists():
-            reason = f"that training had other {' and '.join(PARTS[each] for each in different)}"
+            reason = f"that training had other {' and '.join(PARTS[each] for each in different)} (see --branch)"
             return {"step": found[0].record.step, "reason": reason}
     return None

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paceline.base import json_text
 from paceline.base.files import private_writing
@@ -40,6 +40,7 @@ class StopSettings:
     save_seconds: float | None = None  # Between extra saves. With None, Paceline chooses, and 0 turns them off.
     staging: Sequence[str] = ()  # The folders in which they may be staged.
     may_stage_on_disk: bool = True
+    branch: Mapping[str, Any] | None = None  # The fields of `runPolicy.branch`.
 
     @property
     def start(self) -> str:

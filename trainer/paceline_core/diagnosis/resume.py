@@ -186,7 +186,7 @@ def of_first_start(start: StartEvidence, resume: StartingPoint) -> list[HealthWa
     message = (
         "the script started over at step 0, although this training should resume an earlier one, whose stored files "
         "stay unchanged. runPolicy.keepProgress resumes only a training with the same weights, data and settings; to "
-        "continue with others, have the script load the earlier checkpoint"
+        "continue with other settings, use --branch instead of --resume"
     )
     return [HealthWarning(HealthReason.STARTED_OVER, message)]
 

@@ -9,7 +9,9 @@ from paceline_core.resource import LONGEST_SECONDS, MAX_COUNT, Strict
 
 KEEPING_GRACE_SECONDS = 600  # With `keepProgress`, the grace period of a template that sets none.
 PODS_KEPT = "PodsKept"  # The condition's type, and its reason once the pods have stopped and stored their files.
-SAVES_NEED_KEEPING = "`runPolicy.extraSaveSeconds` needs `runPolicy.keepProgress: true`: set that too, or remove it"
+MAX_DIFFERENCES = 50
+DIFFERENCE_LENGTH = 300
+SAVES_NEED_KEEPING = "`runPolicy.{}` needs `runPolicy.keepProgress: true`: set that too, or remove it"
 KEEPING_NEEDS_RING = (
     "`runPolicy.keepProgress` is for scripts that save their own checkpoints, which parameter servers cannot train: "
     "remove it, and set `checkpoint`, which also saves before a stop"
@@ -29,6 +31,27 @@ class RestartStrategy(StrEnum):
 
     IN_PLACE = "InPlace"
     RECREATE = "Recreate"
+
+
+class Branch(Strict):
+    """The earlier run at whose checkpoint a training begins. `paceline submit --branch` fills it in."""
+
+    run: str = Field(pattern=r"^[0-9a-f-]{32,36}$", max_length=36, description="The UID of the earlier training.")
+    name: str = Field(max_length=1000, description="What messages call that run.")
+    folder: str = Field(
+        default="",
+        max_length=4096,
+        description="The path of that training's folder `results` in the workers, if it had a shared folder. Default: "
+        "none, because both trainings save to one volume.",
+    )
+    step: int | None = Field(
+        default=None, ge=1, le=MAX_COUNT, description="The checkpoint's step. Default: the newest."
+    )
+    differences: tuple[Annotated[str, Field(max_length=DIFFERENCE_LENGTH)], ...] = Field(
+        default=(),
+        max_length=MAX_DIFFERENCES,
+        description="The settings that differ from that run, for the log and `paceline describe`. Default: none.",
+    )
 
 
 class RunPolicy(Strict):
@@ -81,6 +104,11 @@ class RunPolicy(Strict):
         le=LONGEST_SECONDS,
         description="With `keepProgress`, the seconds after which Paceline saves a Trainer or Lightning script that "
         "has not saved; 0 turns these saves off. Default: as often as costs 1% of the time, but at most every 30 s.",
+    )
+    branch: Branch | None = Field(
+        default=None,
+        description="With `keepProgress`, begin at a checkpoint of an earlier run, with this training's settings. "
+        "Default: begin as the script does.",
     )
     restart_strategy: RestartStrategy = Field(
         default=RestartStrategy.IN_PLACE,

@@ -63,6 +63,22 @@ class Description(Struct, frozen=True, omit_defaults=True):
     image_digest: str = ""  # With the repository, as the kubelet reports it.
     software: Software = Software()
 
+    @property
+    def labels(self) -> dict[str, str]:
+        """Return the training's labels."""
+        with suppress(LookupError, TypeError, msgspec.ValidationError):
+            return msgspec.convert(self.manifest["metadata"]["labels"], dict[str, str])
+        return {}
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """Return the workers' program and its arguments."""
+        with suppress(LookupError, TypeError, AttributeError, StopIteration):
+            containers = self.manifest["spec"]["workers"]["template"]["spec"]["containers"]
+            trainer = next(each for each in containers if each["name"] == pod_template.TRAINER_CONTAINER)
+            return tuple(map(str, (*(trainer.get("command") or ()), *(trainer.get("args") or ()))))
+        return ()
+
     def to_variable(self) -> str:
         """Return the value of VARIABLE. It is encoded, because Kubernetes would expand `$(NAME)` in it."""
         return base64.b64encode(zlib.compress(msgspec.json.encode(self))).decode()

@@ -8,6 +8,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from paceline_core.bounds import Count
+from paceline_core.diagnosis.reported import ReportedCurves
 from paceline_core.story.events import Time
 
 MAX_SPANS = 100
@@ -49,3 +50,4 @@ class Timeline(Struct, frozen=True):
     loss: Points = ()
     latency: Annotated[dict[str, Points], Meta(max_length=MAX_WORKERS)] = {}  # By the worker's name, or ALL_WORKERS.
     stalls: Annotated[tuple[StallStacks, ...], Meta(max_length=MAX_STALLS)] = ()
+    reported: ReportedCurves = {}

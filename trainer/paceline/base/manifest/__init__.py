@@ -53,6 +53,14 @@ def document(written: str, path: Path) -> dict[str, Any]:
     return _documents(written, path)[0][1]
 
 
+def partial(path: Path) -> dict[str, Any]:
+    """Read a file with some of a DistributedTraining's fields, without validating them. Raises SpecError."""
+    (_, first), *others = _documents(text(path), path)
+    if others:
+        raise SpecError([f"{path}: holds several objects; keep only the part of a {KIND}"])
+    return first
+
+
 def every(written: str, path: Path) -> list[DistributedTraining]:
     """Parse every DistributedTraining in the text read from `path`. Raises SpecError, also for other kinds."""
     trainings = []

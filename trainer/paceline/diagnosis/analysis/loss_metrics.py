@@ -1,13 +1,16 @@
-"""Export the loss over all workers and the learning rate as metrics. There are no per-worker series."""
+"""Export the loss over all workers, the learning rate and the reported values. There are no per-worker series."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
+from paceline.base.terminal.text import printable
 from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, learning_rates
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core.diagnosis.reported import MAX_NAMES, NAME_LENGTH, ReportedCurves
 
+MAX_VALUE = 1e100  # A larger one does not fit on an axis, and counts as not finite.
 PEAK_SECONDS = 60.0  # A spike stays for at least this long, which is Prometheus's default scrape interval.
 
 
@@ -19,6 +22,7 @@ class LossMetrics:
         self._peaks: dict[int, float] = {}  # The highest losses in the current period.
         self._previous_peaks: dict[int, float] = {}
         self._period_ends = 0.0
+        self._reporters: dict[str, int] = {}  # The lowest rank that has reported each name.
 
     def add(self, rows: Sequence[ReportedStep], now: float) -> None:
         """Export the learning rates and the highest losses of a worker's new steps. `now` is time.monotonic."""
@@ -36,6 +40,18 @@ class LossMetrics:
             self._metrics.set(metrics.LEARNING_RATE, rate, str(number))
         for number, peak in self._peaks.items():
             self._metrics.set(metrics.PEAK_LOSS, max(peak, self._previous_peaks.get(number, peak)), str(number))
+
+    def add_reported(self, worker: int, reported: Mapping[str, Sequence[tuple[int, float]]]) -> ReportedCurves:
+        """Export and return the values that stand for the training: those of the lowest rank that reports each name."""
+        curves: ReportedCurves = {}
+        for given, points in reported.items():
+            name = printable(given, NAME_LENGTH)
+            has_room = name in self._reporters or len(self._reporters) < MAX_NAMES
+            if points and name != "loss" and has_room and worker <= self._reporters.get(name, worker):
+                self._reporters[name] = worker
+                self._metrics.set(metrics.REPORTED, points[-1][1], name)
+                curves[name] = [(step, float(each) if abs(each) < MAX_VALUE else None) for step, each in points]
+        return curves
 
     def export_means(self, workers: Iterable[WorkerStatistics]) -> None:
         """Export the means of the workers' latest losses."""

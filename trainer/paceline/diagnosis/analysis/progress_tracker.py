@@ -7,9 +7,10 @@ steps are then renumbered, so that the status, the step log, the curves and the 
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from paceline.base.terminal.text import printable
@@ -41,11 +42,12 @@ EarlierLedger = Callable[[], Ledger | None]  # It returns None while nothing is 
 
 
 class WorkerReport(NamedTuple):
-    """The steps and the facts of one report."""
+    """The steps, the facts and the reported values of one report."""
 
     worker: int
     rows: Sequence[ReportedStep]
     facts: WorkerFacts | None
+    values: Mapping[str, Sequence[tuple[int, float]]] = MappingProxyType({})
 
 
 class StepClock:
@@ -114,7 +116,7 @@ class ProgressTracker:
 
     def add(self, report: WorkerReport, now: float) -> list[WorkerReport]:
         """Take a report, and return the reports that can be counted now, with the script's own steps."""
-        worker, rows, facts = report
+        worker, rows, facts, _ = report
         if rows:
             self._clock.add(worker, rows, now)
             self._steps[worker] = rows[-1].step
@@ -227,7 +229,8 @@ class ProgressTracker:
         if not first:
             return report
         return report._replace(
-            rows=[replace(row, step=row.step + first, version=row.version + first) for row in report.rows]
+            rows=[replace(row, step=row.step + first, version=row.version + first) for row in report.rows],
+            values={name: [(step + first, each) for step, each in points] for name, points in report.values.items()},
         )
 
     def _saves(self) -> Sequence[SeenSave]:

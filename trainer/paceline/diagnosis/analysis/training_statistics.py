@@ -19,8 +19,8 @@ from paceline.diagnosis.analysis.strategy_advice import StrategyAdvice
 from paceline.diagnosis.analysis.time_accounting import TimeAccounting
 from paceline.diagnosis.analysis.training_health import TrainingHealth
 from paceline.diagnosis.analysis.worker_memory import WorkerMemory
-from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, new_workers
-from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, mean, new_workers
+from paceline.diagnosis.records.reported_step import ReportedPoints, ReportedStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
 from paceline_core import modes
@@ -29,6 +29,7 @@ from paceline_core.diagnosis.attribution import Lags, Round, Tally, by_arrival, 
 from paceline_core.diagnosis.evidence import CollectiveCall, Evidence
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.measurements import WorkerFacts
+from paceline_core.diagnosis.reported import ReportedCurves
 from paceline_core.reporting.finiteness import NONFINITE
 from paceline_core.status import Status, WorkerStatus
 
@@ -41,7 +42,7 @@ OPTIMIZERS_WORKERS = 2000  # With more workers, /status has only each one's firs
 class CurveRecorder(Protocol):
     """A recorder of curves, for the live page."""
 
-    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: ReportedCurves) -> None:
         """Record a worker's steps and values."""
 
     def updated(self, version: int, lags: Tally) -> None:
@@ -171,7 +172,7 @@ class TrainingStatistics:
             self._account(time.monotonic())
 
     def report(
-        self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float], facts: WorkerFacts | None = None
+        self, worker: int, rows: Sequence[ReportedStep], reported: ReportedPoints, facts: WorkerFacts | None = None
     ) -> list[WorkerReport]:
         """Record a worker's steps since its last report. Raises OSError if the step log cannot be written.
 
@@ -182,11 +183,11 @@ class TrainingStatistics:
                 if facts is not None and facts.evidence is not None:
                     self._evidence.add(worker, facts.evidence)
                     facts = replace(facts, evidence=None)
-                released = self._progress.add(WorkerReport(worker, rows, facts), time.monotonic())
+                released = self._progress.add(WorkerReport(worker, rows, facts, reported), time.monotonic())
                 self._health.set_progress(self._progress.first_step, self._progress.warnings())
             for each in released[:-1]:
-                self._count(each, {})
-        self._count(released[-1] if released else WorkerReport(worker, (), None), reported)
+                self._count(each)
+        self._count(released[-1] if released else WorkerReport(worker, (), None))
         return released
 
     def release(self) -> list[WorkerReport]:
@@ -197,7 +198,7 @@ class TrainingStatistics:
                 self._health.set_progress(self._progress.first_step, self._progress.warnings())
             with suppress(OSError):  # The step log is only informational.
                 for each in released:
-                    self._count(each, {})
+                    self._count(each)
         return released
 
     @property
@@ -225,8 +226,8 @@ class TrainingStatistics:
         with self._lock:
             return self._progress.progress(time.monotonic())
 
-    def _count(self, report: WorkerReport, reported: Mapping[str, float]) -> None:
-        worker, rows, facts = report
+    def _count(self, report: WorkerReport) -> None:
+        worker, rows, facts, reported = report
         with self._lock:
             self._log.write(worker, rows)
             self.workers[worker].report(rows, reported, self._knobs.repeats)
@@ -236,6 +237,7 @@ class TrainingStatistics:
             self._health.add(worker, rows, facts)
             self._evidence.add_steps(worker, rows)
             self._losses.add(rows, time.monotonic())
+            curves = self._losses.add_reported(worker, reported)
             for row in rows:
                 self._metrics.observe(metrics.TRAINING_LATENCY, row.latency)
             matched = self._matching.add(worker, rows)
@@ -246,7 +248,7 @@ class TrainingStatistics:
         self.diagnosis.add(worker, facts, matched)
         if is_export_due:
             self.diagnosis.export(time.time())
-        self._history.report(worker, rows, reported)
+        self._history.report(worker, rows, curves)
 
     def evidence(self, noted: Mapping[int, CollectiveCall] | None = None) -> Evidence:
         """Return the general evidence. `noted` has the last collectives that the ranks' observers have read."""
@@ -308,6 +310,7 @@ class TrainingStatistics:
                 entry.other_optimizers = ()
             entry.verdicts, entry.cause = verdicts.get(entry.worker, ((), None))
         status.workers = tuple(entry for entry, _ in copies)
+        status.recent_loss = mean(each for stats in workers.values() if (each := stats.recent_loss) is not None)
         status.advice = self._advice.current(workers, status.verdict is not None and is_running)
         return status
 

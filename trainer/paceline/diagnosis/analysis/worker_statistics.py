@@ -1,15 +1,17 @@
 """Per-worker statistics: recent steps and the outcomes of its gradients."""
 
+import math
 import operator
 import statistics
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import repeat
 
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis import advice
 from paceline_core.diagnosis.attribution import PHASES
+from paceline_core.diagnosis.reported import MAX_NAMES, NAME_LENGTH, ordered
 from paceline_core.reporting.finiteness import NONFINITE
 from paceline_core.status import OptimizerStatus, WorkerStatus
 
@@ -18,8 +20,7 @@ MAX_STEPS = 200
 MIN_STEPS = 20
 ALL_STEPS = 200_000
 MIN_STEPS_FOR_VERDICT = 5
-MAX_REPORTED = 100  # Values that a script may report.
-NAME_LENGTH = 100  # Maximum characters in a value's name.
+RECENT_LOSSES = 50
 MORE = ("between_steps_seconds", "garbage_collection_seconds", "input_size", "samples_a_second")
 EWMA_WEIGHT = 0.1  # The weight of the newest sample in a worker's smoothed staleness.
 
@@ -108,6 +109,7 @@ class WorkerStatistics:
     step: int = 0  # The script's step count, without repeated steps.
     repeated: int = 0
     losses: dict[int, float] = field(default_factory=dict)  # The latest, by the optimizer's number.
+    recent_losses: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_LOSSES))  # Of the first optimizer.
     learning_rates: dict[int, float] = field(default_factory=dict)
     staleness: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_STEPS))
     # Staleness while all workers were training.
@@ -123,12 +125,19 @@ class WorkerStatistics:
             self,
             steps=self.steps.copy(),
             losses=self.losses.copy(),
+            recent_losses=self.recent_losses.copy(),
             learning_rates=self.learning_rates.copy(),
             staleness=self.staleness.copy(),
             contended=self.contended.copy(),
             rejected=self.rejected.copy(),
             reported=self.reported.copy(),
         )
+
+    @property
+    def recent_loss(self) -> float | None:
+        """Return the mean of the last finite losses, NaN if the very last is not finite, or None without any."""
+        has_diverged = bool(self.recent_losses) and not math.isfinite(self.recent_losses[-1])
+        return math.nan if has_diverged else mean(filter(math.isfinite, self.recent_losses))
 
     def delayed(self, delay: int, contended: bool) -> float:
         """Record a gradient's staleness and return the smoothed value."""
@@ -143,7 +152,9 @@ class WorkerStatistics:
         """Record that the worker has made at least this many steps."""
         self.step = max(self.step, step)
 
-    def report(self, rows: Iterable[ReportedStep], reported: Mapping[str, float], repeats: bool) -> None:
+    def report(
+        self, rows: Iterable[ReportedStep], reported: Mapping[str, Sequence[tuple[int, float]]], repeats: bool
+    ) -> None:
         """Record the steps since the last report. If `repeats` is True, a rejected step is repeated and counts once."""
         for row in rows:
             self.steps.add(row)
@@ -154,11 +165,14 @@ class WorkerStatistics:
             # A script may report its loss only occasionally, and not every optimizer takes part in every step.
             for number in row.unknown_losses():
                 self.losses.pop(number, None)
-            self.losses |= {number: float(loss) for number, loss in row.losses().items()}
+            losses = {number: float(loss) for number, loss in row.losses().items()}
+            self.losses |= losses
+            if 1 in losses:
+                self.recent_losses.append(losses[1])
             self.learning_rates |= learning_rates(row)
-        for name, value in reported.items():
-            if len(self.reported) < MAX_REPORTED or name in self.reported:
-                self.reported[str(name)[:NAME_LENGTH]] = float(value)
+        for name, points in reported.items():
+            if points and (len(self.reported) < MAX_NAMES or name in self.reported):
+                self.reported[name[:NAME_LENGTH]] = float(points[-1][1])
 
     def fill(self, entry: WorkerStatus) -> None:
         """Set the fields of the worker's entry in /status that follow from its own statistics."""
@@ -176,7 +190,7 @@ class WorkerStatistics:
         entry.rejected = self.rejected.total()
         entry.rejected_by_reason = dict(self.rejected)
         entry.phases = self.steps.phases()
-        entry.reported = dict(self.reported)
+        entry.reported = ordered(self.reported)
         self.steps.fill(entry)
 
     def phases(self) -> dict[str, float]:
@@ -198,4 +212,4 @@ def learning_rates(row: ReportedStep) -> dict[int, float]:
 def mean(values: Iterable[float]) -> float | None:
     """Return the mean, or None if there are no values."""
     samples = list(values)
-    return statistics.fmean(samples) if samples else None
+    return sum(samples) / len(samples) if samples else None

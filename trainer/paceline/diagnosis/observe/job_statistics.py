@@ -31,7 +31,7 @@ from paceline.diagnosis.observe.ends import CommandEnd
 from paceline.diagnosis.observe.outcome import Conclusion
 from paceline.diagnosis.observe.rank_logs import LogEntry
 from paceline.diagnosis.reports.loss_curves import LossCurves
-from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.reports.step_history import OnSteps, StepHistory
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline.diagnosis.stalls.tracker import Event, Stall, StallTracker
 from paceline.diagnosis.telemetry import metrics
@@ -70,6 +70,7 @@ class JobStatistics:
         log: StepLog | None = None,
         stalls: StallTracker | None = None,
         earlier: EarlierLedger = lambda: Ledger(0.0),
+        on_steps: OnSteps | None = None,
     ) -> None:
         self.metrics = instruments or metrics.of_server(job.name, 0, job.level)
         self.left_out = set[int]()
@@ -85,7 +86,7 @@ class JobStatistics:
         self._idle_at: dict[int, float] = {}
         self._untested_torch = ""  # A rank that is killed cannot name it in its end.
         self._is_silent = False  # No log grows.
-        self.history = StepHistory(job.world_size)
+        self.history = StepHistory(job.world_size, on_steps)
         self.measured = TrainingStatistics(job, self.metrics, self, self.history, log or StepLog(None), earlier)
 
     def is_training(self, worker: int) -> bool:
@@ -133,7 +134,7 @@ class JobStatistics:
         facts = None if record.facts is None else replace(record.facts, is_observed=True)
         if facts is not None and self._job.world_size > 1:  # Each of the processes side by side may have its own GPU.
             facts = replace(facts, notes=tuple(note for note in facts.notes if not health.is_about_unused_gpus(note)))
-        counted = self.measured.report(rank, record.steps, {}, facts)
+        counted = self.measured.report(rank, record.steps, record.values, facts)
         for _ in () if self._job.is_ring else record.steps:  # Each step of an independent process is an update.
             self.measured.applied(self.measured.version + 1, {rank: 0}, None)
         return counted

@@ -144,9 +144,9 @@ class ObservedRank:
         self._records.finish(self._steps, LastStep(self._steps, 0, True, ""), latency, (0, 0))
 
     def report(self, values: dict[str, Any]) -> None:
-        """Show the loss that the script passes to paceline.report() instead of the measured one."""
-        if self._has_started and self._log.queues_until and "loss" in values:
-            self._reporter.report({"loss": values["loss"]})
+        """Queue the values that the script passes to paceline.report(). A loss replaces the measured one."""
+        if self._has_started and self._log.queues_until:
+            self._reporter.report(values)
 
     def report_keeping(self, keeping: Keeping) -> None:
         """Pass the state of `runPolicy.keepProgress` to the coordinator."""
@@ -213,7 +213,7 @@ class ObservedRank:
     def take_records(self, is_last: bool) -> Iterator[LogEntry]:
         """Yield the measurements since the last call, with the rank's state."""
         may_get_loss = self._reporter.knows_loss or self._steps <= 1  # The script reports it after the step.
-        steps, _ = self._reporter.take(everything=is_last or not may_get_loss)
+        steps, values = self._reporter.take(everything=is_last or not may_get_loss)
         facts, sampled = self._reporter.take_details(is_last)
         if facts is not None and self.rank is None:
             facts = replace(facts, notes=(*facts.notes, *_note_unused_gpus(self._phase_hooks.device)))
@@ -226,7 +226,9 @@ class ObservedRank:
         software, gpu = (self._software, self._gpu) if facts else (None, None)
         process = self._log.dump_target(thread, True, timeout)
         record = LogEntry(steps, facts, sampled, idle, software, stacks=stacks, gpu=gpu, process=process)
-        yield from replace(record, is_blocked=self._watch.is_blocked, port=self._port).split(RECORD_STEPS)
+        yield from replace(record, is_blocked=self._watch.is_blocked, port=self._port, values=values).split(
+            RECORD_STEPS
+        )
         if is_last:
             end = self._failure
             if end is not None and end.is_victim:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from paceline.base.files import private_writing
 from paceline.diagnosis.records.encoding import json_line
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.records.reported_step import ReportedPoints, ReportedStep
 from paceline.diagnosis.stalls.idle_report import IdleReport
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.failures.states import ProcessEnd
@@ -60,6 +60,7 @@ class LogEntry:
     process: DumpTarget | None = None  # Only if its supervisor may end a hang.
     is_blocked: bool = False  # It waits for other ranks, and has made no progress since its last record.
     port: int = 0  # That of a supervised rank's pages; see `rank_pages.py`.
+    values: ReportedPoints = field(default_factory=dict)
 
     def split(self, most_steps: int) -> list[LogEntry]:
         """Return records with at most `most_steps` steps each. The first has all other fields."""

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,12 +17,20 @@ from torch.optim import Optimizer
 
 from paceline.base._torch.device import Readback
 from paceline.base._torch.fail_safe import fail_safe
+from paceline.diagnosis._torch.checkpoint_calls import LibraryCalls
 from paceline.diagnosis.probe import input_checksums, step_counters
 from paceline.diagnosis.probe.input_checksums import StepInputs
+from paceline.diagnosis.probe.reported_values import ReportedValues
 from paceline.diagnosis.probe.script_saves import Checksum, ScriptSaves
-from paceline.diagnosis.probe.step_counters import FrameworkCounter, SchedulerCounter
+from paceline.diagnosis.probe.step_counters import LIGHTNING_PACKAGES, FrameworkCounter, SchedulerCounter
 from paceline.diagnosis.probe.step_losses import StepLosses
 from paceline_core.diagnosis.script_progress import CONTINUES_RUN, Keeping, ScriptProgress, StartEvidence
+
+# The methods through which the frameworks log, and the position of the values among their arguments.
+LOGGING = {"transformers.trainer_callback:CallbackHandler.on_log": 4} | {
+    f"{package}.trainer.connectors.logger_connector.logger_connector:_LoggerConnector.log_metrics": 1
+    for package in LIGHTNING_PACKAGES
+}
 
 
 class ProgressWatch:
@@ -39,6 +48,8 @@ class ProgressWatch:
         self.is_observing = False
         self.wake = threading.Event()
         self.previous_steps: int | None = None  # See `StartEvidence`.
+        self.values = ReportedValues()
+        self._logging = LibraryCalls({method: partial(self._logged, index) for method, index in LOGGING.items()})
         self._losses = losses
         self._framework = FrameworkCounter()
         self._scheduler = SchedulerCounter()
@@ -74,11 +85,18 @@ class ProgressWatch:
             self._modules = len(sys.modules)
             self._framework.calls.poll()
             self._saves.calls.poll()
+            self._logging.poll()
 
     def remove(self) -> None:
         """Remove the hooks."""
         self.is_observing = False
-        for calls in (self._saves.loads, self._saves.calls, self._scheduler.calls, self._framework.calls):
+        for calls in (
+            self._saves.loads,
+            self._saves.calls,
+            self._scheduler.calls,
+            self._framework.calls,
+            self._logging,
+        ):
             calls.remove()
 
     def add_model(self, module: torch.nn.Module) -> None:
@@ -157,6 +175,12 @@ class ProgressWatch:
         )
         total = None if self._has_stages else self._framework.total
         return ScriptProgress(start, total, self._has_stages, self._saves.take(), self._keeping)
+
+    @fail_safe("the values that the framework logs")
+    def _logged(self, index: int, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
+        if self._reports:
+            values = arguments[index] if len(arguments) > index else keywords.get("logs", keywords.get("metrics"))
+            self.values.add_logged(values or {}, self._completed_steps())
 
     def _announce(self) -> None:
         self._has_news = True

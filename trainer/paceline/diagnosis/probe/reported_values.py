@@ -1,8 +1,9 @@
-"""Validate the values that a script reports. Anything but a number is dropped, with one warning."""
+"""Queue the values that a script reports or that its framework logs. Anything but a number is dropped."""
 
 from __future__ import annotations
 
 import logging
+import re
 import threading
 from collections.abc import Mapping
 from typing import Any
@@ -10,10 +11,13 @@ from typing import Any
 import torch
 
 from paceline.base._torch.device import Readback
+from paceline.base.json_text import Number
+from paceline.diagnosis.records.reported_step import ReportedPoints
+from paceline_core.diagnosis.reported import MAX_NAMES, NAME_LENGTH, importance, ordered
 
-# The number of distinct names in a run, and the length of each.
-MAX_NAMES = 100
-NAME_LENGTH = 100
+QUEUED_POINTS = 8  # Of each name in one report. A further value replaces the last.
+# Frameworks log these names, but Paceline measures the same, or they say nothing about the model.
+BOOKKEEPING = re.compile(r"loss|learning_rate|epoch|step|total_flos|.*_(runtime|per_second|preparation_time)")
 SHOWN = 3  # Names per warning.
 MAX_WARNINGS = 10
 PLAIN = {torch.float32, torch.float64, torch.int64}  # The dtypes that nearly every script reports.
@@ -22,7 +26,7 @@ log = logging.getLogger("paceline")
 
 
 class ReportedValues:
-    """A validator of the values that a script reports, which remembers the names that it has seen or warned about.
+    """A queue of the values that a script reports, which remembers the names that it has seen or warned about.
 
     Any of the script's threads may report.
     """
@@ -31,7 +35,37 @@ class ReportedValues:
         self._known: set[str] = set()
         self._wrong: set[str] = set()
         self._warnings = 0
+        self._queued: dict[str, dict[int, Any]] = {}  # By name and step.
         self._lock = threading.Lock()
+
+    def add(self, values: Mapping[str, Any], step: int) -> None:
+        """Queue values that `checked` has returned, which belong to this step."""
+        with self._lock:
+            for name, value in values.items():
+                points = self._queued.setdefault(name, {})
+                if len(points) >= QUEUED_POINTS:
+                    points.popitem()
+                points[step] = value
+
+    def add_logged(self, values: Mapping[Any, Any], step: int) -> None:
+        """Queue the numbers that a framework logs, without a warning about the rest.
+
+        Half of the names are reserved for an evaluation's results, which usually come after the others.
+        """
+        named = {name: each for name, each in values.items() if isinstance(name, str)}
+        for name, value in ordered(named).items():
+            room = MAX_NAMES // 2 if importance(name)[0] else MAX_NAMES
+            fits = name in self._known or (len(self._known) < room and not self._name_problem(name))
+            if fits and not BOOKKEEPING.fullmatch(name) and not (found := _number(value))[1]:
+                self._known.add(name)
+                self.add({name: found[0]}, step)
+
+    def take(self) -> ReportedPoints:
+        """Remove and return the queued values. This waits for their device."""
+        with self._lock:
+            queued = self._queued
+            self._queued = {}
+        return {name: [(step, Number(each)) for step, each in points.items()] for name, points in queued.items()}
 
     def checked(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return the valid values as numbers, or as readbacks from their device, which avoid a wait."""

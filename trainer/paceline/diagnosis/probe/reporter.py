@@ -9,12 +9,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.base.json_text import Number
 from paceline.diagnosis.probe.progress_watch import ProgressWatch
-from paceline.diagnosis.probe.reported_values import ReportedValues
 from paceline.diagnosis.probe.step_rows import StepReports, StepRow
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.records.reported_step import ReportedPoints, ReportedStep
 from paceline_core.diagnosis.measurements import WorkerFacts
 
 SHORT_PERIOD = 0.5  # Seconds between reports.
@@ -67,8 +65,7 @@ class Reporter:
         self._reports = reports
         self._lock = threading.Lock()
         self._rows: list[StepRow] = []
-        self._values: dict[str, Any] = {}
-        self._checked = ReportedValues()
+        self._last_step = 0
         self._loss: Any = None  # A loss that was reported before its step ended.
         self._knows_loss = False  # The script reports its loss.
         self._has_resumed = False
@@ -102,6 +99,7 @@ class Reporter:
             row.loss = self._loss
             row.reports_loss = self._knows_loss
             self._rows.append(row)
+            self._last_step = row.number
             self._loss = None
 
     def report(self, values: dict[str, Any], is_replayed: bool = False) -> None:
@@ -109,7 +107,7 @@ class Reporter:
 
         The values of a replayed step are dropped, because the lost worker has reported them.
         """
-        values = self._checked.checked(values)
+        values = self.progress.values.checked(values)
         if is_replayed:
             return
         with self._lock:
@@ -119,14 +117,14 @@ class Reporter:
                     self._rows[-1].loss = values["loss"]
                 else:
                     self._loss = values["loss"]
-            self._values.update(values)
+        self.progress.values.add(values, self._last_step)
 
     def wait_for_device(self) -> None:
         """Wait until the device has finished all queued steps."""
         for row in list(self._rows):
             row.wait()
 
-    def take(self, everything: bool = False) -> tuple[list[ReportedStep], dict[str, Number]]:
+    def take(self, everything: bool = False) -> tuple[list[ReportedStep], ReportedPoints]:
         """Remove and return the steps that the device has finished, and the values reported since the last call.
 
         The last step stays queued while the script may still report its loss, unless `everything` is True.
@@ -138,12 +136,10 @@ class Reporter:
             ready = next((i for i, row in enumerate(self._rows[:count]) if not row.settle()), count)
             rows = self.taken = self._rows[:ready]
             self._rows = self._rows[ready:]
-            values = self._values
-            self._values = {}
         steps = self._reports.steps(rows)
         if rows and self._read_memory(len(rows)):  # Growth within one step is no leak.
             self._details_due = 0.0
-        return steps, {name: Number(value) for name, value in values.items()}
+        return steps, self.progress.values.take()
 
     def take_details(self, everything: bool) -> tuple[WorkerFacts | None, ReportedSamples | None]:
         """Return the worker's facts and the sampled stacks of the steps that were taken, if they are due."""

@@ -1,12 +1,11 @@
 """Write records as JSON lines with the standard library alone. Readers decode and check them with msgspec."""
 
 import json
-import math
 from dataclasses import MISSING, fields
 from functools import cache
 from typing import Any
 
-from paceline.base.json_text import Number
+from paceline.base.json_text import Number, finite
 
 
 def json_line(record: object) -> bytes:
@@ -19,7 +18,7 @@ def _set_fields(record: Any) -> dict[str, Any]:
     for name, default in _defaults(record.__class__):
         value = getattr(record, name)
         if value != default:
-            found[name] = str(value) if type(value) is Number and not math.isfinite(value) else value
+            found[name] = finite(value, str) if type(value) is Number or name == "values" else value
     return found
 
 

@@ -4,11 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from paceline.diagnosis.reports import formatting
+from paceline.diagnosis.reports import formatting, reported_values
 from paceline.diagnosis.reports.charts import axes, svg_chart
 from paceline.diagnosis.reports.charts.downsampling import Point
 from paceline.diagnosis.reports.charts.svg_chart import Bar, Chart, Line
 from paceline.diagnosis.reports.sections import Facts, Section
+from paceline_core.diagnosis import reported
 from paceline_core.diagnosis.attribution import PHASES
 
 MAX_RUNS = 8  # Maximum number of runs; the stylesheet has this many colours.
@@ -58,7 +59,18 @@ class ComparedRun:
     def last_loss(self) -> float | None:
         """Return the final loss, or None if it was not finite or there is none."""
         points = self.losses or self.losses_by_step
-        return None if self.has_diverged or not points else points[-1].mean
+        recent = self.facts.status.recent_loss if self.facts.status else None
+        return None if self.has_diverged or not points else points[-1].mean if recent is None else recent
+
+    @cached_property
+    def values(self) -> dict[str, float | None]:
+        """Return the last of each reported value. The runs of earlier releases have them only in their status."""
+        of_status = self.facts.status.workers[0].reported if self.facts.status and self.facts.status.workers else {}
+        return {
+            name: each
+            for name, each in (of_status | reported.latest(self.facts.losses.reported)).items()
+            if name != "loss"
+        }
 
     @property
     def has_diverged(self) -> bool:
@@ -81,9 +93,13 @@ def title(runs: Sequence[ComparedRun]) -> str:
 
 
 def headline(runs: Sequence[ComparedRun]) -> list[str]:
-    """Return sentences that compare each other run with the first."""
+    """Return a sentence that ranks the runs by their loss, and sentences that compare each with the first."""
     first, *others = runs
-    sentences = []
+    name = reported.evaluation_loss(first.values)
+    results = [(run.letter, run.values.get(name) if name else run.last_loss) for run in runs]
+    ranked = sorted((value, letter) for letter, value in results if value is not None)
+    listed = ", ".join(f"{formatting.figure(value)} in {letter}" for value, letter in ranked)
+    sentences = [f"the final {name or 'training loss'} is {listed}"] if ranked else []
     for run in others:
         if first.rate and run.rate:
             ratio = run.rate / first.rate
@@ -97,31 +113,26 @@ def headline(runs: Sequence[ComparedRun]) -> list[str]:
 def figures(runs: Sequence[ComparedRun]) -> Section:
     """Return the table of the runs' results."""
     target = max((loss for run in runs if (loss := run.last_loss) is not None), default=None)
-    reported = dict.fromkeys(name for run in runs for name in _reported(run) if name != "loss")
     rows: list[tuple[str, list[str]]] = [
         ("result", [run.phase for run in runs]),
+        *((name, [_figure(run, name) for run in runs]) for name in _names(runs)),
+        (
+            "final loss",
+            [formatting.figure(run.last_loss) if run.losses_by_step or run.has_diverged else "" for run in runs],
+        ),
         ("update", [run.kind for run in runs]),
         ("time", [formatting.duration(run.seconds) for run in runs]),
         ("updates", [_updates(run.facts) for run in runs]),
         *_restarts(runs),
         ("batches per second", [f"{run.rate:.1f}" if run.rate else "" for run in runs]),
         ("step time", [formatting.duration(_step(run)) for run in runs]),
-        (
-            "final loss",
-            [formatting.figure(run.last_loss) if run.losses_by_step or run.has_diverged else "" for run in runs],
-        ),
         (f"time to a loss of {target or 0:.4g}", [formatting.duration(_until(run, target)) for run in runs]),
-        *((name, [_figure(run, name) for run in runs]) for name in reported),
         ("goodput", [_goodput(run.facts) for run in runs]),
         ("made the others wait", [_waited_for(run.facts) for run in runs]),
         ("weights (SHA-256)", [(run.weights or "")[:12] for run in runs]),
     ]
     filled = [(name, *values) for name, values in rows if any(values)]
-    note = (
-        ""
-        if target is None
-        else "The final loss is the last point of the curve below, which is a mean over some steps."
-    )
+    note = "" if target is None else "The final loss is a mean over the last steps of all workers."
     return Section("Results", head=("", *(run.label for run in runs)), rows=filled, note=note)
 
 
@@ -143,6 +154,24 @@ def losses(runs: Sequence[ComparedRun]) -> Section | None:
     return Section("Loss", charts=charts, note=note if unclear else "")
 
 
+def reported_curves(runs: Sequence[ComparedRun]) -> Section | None:
+    """Return a chart of each reported value with a line for each run, or None if there are no such values."""
+    curves = {(run.label, _style(run)): run.facts.losses.reported for run in runs}
+    charts = reported_values.charts(_names(runs), curves)
+    return Section(reported_values.TITLE, charts=charts, style="loss") if charts else None
+
+
+def _measured_differences(runs: Sequence[ComparedRun]) -> list[tuple[str, ...]]:
+    """Return a row for each setting that was measured to differ, wherever the script gets it from."""
+    rates = [max((each.greatest for each in run.facts.losses.points("learning rate")), default=0.0) for run in runs]
+    settings = {"highest learning rate": rates, "samples per step": list(map(_samples_per_step, runs))}
+    return [
+        (f"{label} (measured)", *(f"{value:.4g}" if value else "unknown" for value in values))
+        for label, values in settings.items()
+        if min(filter(None, values), default=0.0) < (1 - SAME_RATE) * max(values)
+    ]
+
+
 def phases(runs: Sequence[ComparedRun]) -> Section | None:
     """Return the breakdown of each run's step time by phase, or None if no run made a step."""
     with_steps = [run for run in runs if run.steps]
@@ -157,6 +186,7 @@ def phases(runs: Sequence[ComparedRun]) -> Section | None:
 def differences(runs: Sequence[ComparedRun], rows: Sequence[tuple[str, ...]], note: str) -> Section:
     """Return the table of the fields and facts in which the runs differ."""
     title = "What differs"
+    rows = [*_measured_differences(runs), *rows]
     if not rows:
         return Section(title, "Nothing that is recorded.", note=note)
     return Section(title, head=("field", *(run.label for run in runs)), rows=rows, note=note)
@@ -170,7 +200,7 @@ def _curves(
     repeated: Sequence[tuple[float, float]] = (),
 ) -> Chart:
     means = [p.mean for _, points in curves for p in points]
-    lines = [Line(run.label, f"w{ord(run.letter) - ord('A')}", points) for run, points in curves]
+    lines = [Line(run.label, _style(run), points) for run, points in curves]
     return svg_chart.lines(
         caption, across, axes.values(min(means), max(means)), lines, "{:.4g}".format, unit, repeated=repeated
     )
@@ -187,14 +217,21 @@ def _until(run: ComparedRun, target: float | None) -> float | None:
     return next((p.time for p in run.losses if target is not None and p.mean <= target), None)
 
 
-def _reported(run: ComparedRun) -> dict[str, float | None]:
-    status = run.facts.status
-    return dict(status.workers[0].reported) if status and status.workers else {}
+def _style(run: ComparedRun) -> str:
+    return f"w{ord(run.letter) - ord('A')}"
+
+
+def _samples_per_step(run: ComparedRun) -> float:
+    workers = run.facts.status.workers if run.facts.status else ()
+    return sum((each.samples_a_second or 0.0) * sum(each.phases.values()) for each in workers)
+
+
+def _names(runs: Sequence[ComparedRun]) -> list[str]:
+    return list(reported.ordered({name: None for run in runs for name in run.values}))
 
 
 def _figure(run: ComparedRun, name: str) -> str:
-    reported = _reported(run)
-    return formatting.figure(reported[name]) if name in reported else ""
+    return formatting.figure(run.values[name]) if name in run.values else ""
 
 
 def _updates(facts: Facts) -> str:

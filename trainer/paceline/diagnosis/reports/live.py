@@ -5,12 +5,11 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from paceline.diagnosis.reports import code_sections, formatting, heat_map, rendering, sections
-from paceline.diagnosis.reports.charts import axes, svg_chart
+from paceline.diagnosis.reports import code_sections, formatting, heat_map, rendering, reported_values, sections
 from paceline.diagnosis.reports.code_profile import CodeView
 from paceline.diagnosis.reports.loss_curves import LossCurves
 from paceline.diagnosis.reports.sections import Facts, Section
-from paceline.diagnosis.reports.step_history import REPORTED, Drawn
+from paceline.diagnosis.reports.step_history import Drawn
 from paceline.diagnosis.reports.steps_csv import WorkerSteps
 from paceline.diagnosis.reports.story import story_section
 from paceline_core.spec import TrainingSpec
@@ -56,7 +55,7 @@ def page(
         headline=[formatting.sentence(text) for text in (*_headline(status, drawn.quiet_seconds), notice) if text],
         tiles=list(_tiles(status, goodput)),
         story=story_section.section(story, has_all_steps=True, is_live=True) if story and has_history else None,
-        sections=[section for section in _sections(facts, drawn) if section is not None],
+        sections=[section for section in _sections(facts) if section is not None],
         logs=logs,
         is_observed=facts.is_observed,
         bins=formatting.duration(steps.curves.width),
@@ -64,12 +63,12 @@ def page(
     )
 
 
-def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
+def _sections(facts: Facts) -> Iterator[Section | None]:
     yield sections.account(facts)
     if facts.steps.workers or facts.losses.curves:
         yield sections.loss(facts)
     if facts.steps.workers:
-        yield _reported(facts, drawn)
+        yield reported_values.section(facts)
         yield sections.waiting(facts)
         yield heat_map.section(facts)
         yield sections.phases(facts)
@@ -84,18 +83,6 @@ def _sections(facts: Facts, drawn: Drawn) -> Iterator[Section | None]:
             yield sections.rejections(facts)
     yield sections.workers(facts)
     yield sections.time_spent(facts.goodput, "Available after the first update.")
-
-
-def _reported(facts: Facts, drawn: Drawn) -> Section | None:
-    """Return one chart for each value that the script reports other than the loss."""
-    charts = []
-    for name in drawn.reported:
-        if not (points := facts.steps.curves.points((REPORTED, name))):
-            continue  # The value is new and has no points yet.
-        up = axes.values(min(p.least for p in points), max(p.greatest for p in points))
-        line = svg_chart.Line(name, "mean", points, band=True)
-        charts.append(svg_chart.lines(name, sections.across(facts), up, [line], "{:.4g}".format))
-    return Section("Reported", charts=charts) if charts else None
 
 
 def _newest(worker: WorkerStatus) -> WorkerSteps:

@@ -23,6 +23,7 @@ from paceline.diagnosis.records.reported_step import MAX_OPTIMIZERS
 from paceline.diagnosis.reports import status_answer
 from paceline.diagnosis.reports.charts.downsampling import Curves, Point
 from paceline_core.bounds import Count
+from paceline_core.diagnosis.reported import ReportedCurves, continued
 
 FILE = "loss.json"
 BINS = 250  # Few and wide, so that most bins hold a step of every worker.
@@ -60,6 +61,7 @@ class LossCurves(Struct, frozen=True):
     repeated: Annotated[tuple[tuple[Position, Position], ...], Meta(max_length=MAX_RESTARTS)] = ()
     discarded: Annotated[tuple[Points, ...], Meta(max_length=MAX_DISCARDED)] = ()  # The first optimizer's loss.
     curves: tuple[Curve, ...] = ()
+    reported: ReportedCurves = {}
 
     def points(self, quantity: Quantity, optimizer: int = 1, worker: int | None = None) -> list[Point]:
         """Return the points of one curve, or an empty list."""
@@ -132,7 +134,7 @@ class LossRecorder:
 
 def joined(*starts: LossCurves) -> LossCurves:
     """Join the curves of several starts, with a restart marked where each later one begins."""
-    drawn = [each for each in starts if each.workers]
+    drawn = [each for each in starts if each.workers or each.reported]
     return reduce(_continued, drawn) if drawn else LossCurves(is_by_step=True, has_own_steps=True)
 
 
@@ -152,6 +154,8 @@ def _continued(earlier: LossCurves, later: LossCurves) -> LossCurves:
                 merged.add_point((curve.quantity, curve.optimizer, curve.worker), point)
     discarded: Points = [point for point in earlier.points("loss") if point.time > resumed]
     repeated = [(resumed, earlier.end)] if resumed < earlier.end else []
+    before = {name: [each for each in points if each[0] <= resumed] for name, points in earlier.reported.items()}
+    after = {name: [(round(step + shift), each) for step, each in points] for name, points in later.reported.items()}
     return LossCurves(
         begin=begin,
         end=end,
@@ -163,6 +167,7 @@ def _continued(earlier: LossCurves, later: LossCurves) -> LossCurves:
         repeated=(*earlier.repeated, *repeated, *later.repeated)[-MAX_RESTARTS:],
         discarded=tuple(each for each in (*earlier.discarded, discarded, *later.discarded) if each)[-MAX_DISCARDED:],
         curves=_stored(merged, origin, end),
+        reported=continued(before, after),
     )
 
 

@@ -4,10 +4,12 @@ import statistics
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import groupby
+
+from msgspec.structs import replace
 
 from paceline.diagnosis.analysis.worker_statistics import learning_rates
 from paceline.diagnosis.records.reported_step import ReportedStep
@@ -15,23 +17,21 @@ from paceline.diagnosis.reports.charts.downsampling import Curves
 from paceline.diagnosis.reports.loss_curves import LossCurves, for_axis
 from paceline.diagnosis.reports.steps_csv import StepCurves
 from paceline_core.diagnosis.attribution import Tally, own_seconds
+from paceline_core.diagnosis.reported import ReportedCurves, continued
 
 MAX_FOLLOWED = 256  # With more workers than this, there are no per-worker curves.
 MAX_POINTS = 100  # Per curve; kept low because curves are redrawn every few seconds.
 MAX_PENDING = 5000  # Queued values are merged into the curves once there are more than this.
-MAX_REPORTED = 6  # Maximum number of curves for values that the script reports.
 RATE_SECONDS = 10.0  # The window over which the update rate is measured.
 QUIET = 3  # The training has stalled after this many times the usual interval without an update.
-LOSS = "loss"
-REPORTED = "reported"
+OnSteps = Callable[[int, Sequence[ReportedStep], ReportedCurves], None]
 
 
 @dataclass(frozen=True)
 class Drawn:
-    """The data for the live page: curves, the names of reported values, and the time since the last update."""
+    """The data for the live page: curves, and the time since the last update."""
 
     curves: StepCurves
-    reported: Sequence[str]
     quiet_seconds: float | None  # None if it is not known.
 
 
@@ -39,10 +39,10 @@ class StepHistory:
     """The step history of a running training.
 
     Connection threads queue values, and the thread of an HTTP request merges them into the curves and renders those.
-    Recording therefore never blocks on rendering. `on_steps` also gets each worker's reported steps.
+    Recording therefore never blocks on rendering. `on_steps` also gets each worker's steps and values.
     """
 
-    def __init__(self, workers: int, on_steps: Callable[[int, Sequence[ReportedStep]], None] | None = None) -> None:
+    def __init__(self, workers: int, on_steps: OnSteps | None = None) -> None:
         self._on_steps = on_steps
         self._follows = workers <= MAX_FOLLOWED
         self._began = 0.0  # Set on first use.
@@ -51,17 +51,18 @@ class StepHistory:
         self._pending = deque[tuple[Hashable, float, float]]()
         self._own = deque[tuple[int, int, float]]()  # Queued for the heat map: worker, step, seconds.
         self._steps = deque[tuple[int, ReportedStep] | None]()  # Queued for the loss. None is a replacement.
-        self._reported: dict[str, None] = {}
+        self._reported: ReportedCurves = {}
+        self._reporting = threading.Lock()
         self._lags = Counter[int]()
         self._rounds = 0
         self._versions = deque[tuple[float, int]]()
         self._drawing = threading.Lock()
 
-    def report(self, worker: int, rows: Sequence[ReportedStep], reported: Mapping[str, float]) -> None:
+    def report(self, worker: int, rows: Sequence[ReportedStep], reported: ReportedCurves) -> None:
         """Record a worker's steps since its last report, and the values that its script reported."""
         now = self._now()
         if self._on_steps is not None:
-            self._on_steps(worker, rows)
+            self._on_steps(worker, rows, reported)
         if rows and self._follows:
             self._pending.append((("latency", worker), now, statistics.fmean(row.latency for row in rows)))
             self._pending.append((("staleness", worker), now, statistics.fmean(row.staleness for row in rows)))
@@ -71,11 +72,9 @@ class StepHistory:
                 own = for_axis(sum(own_seconds(row.phases) for row in steps) / len(steps))
                 self._own.append((worker, steps[0].step, own or 0.0))
         self._steps.extend([(worker, row) for row in rows])
-        for name, raw_value in islice(reported.items(), 2 * MAX_REPORTED):
-            is_known = name in self._reported or len(self._reported) < MAX_REPORTED
-            if name != LOSS and is_known and (value := for_axis(raw_value)) is not None:
-                self._reported[name] = None
-                self._pending.append(((REPORTED, name), now, value))
+        if reported:
+            with self._reporting:
+                self._reported = continued(self._reported, reported)
         if len(self._pending) + len(self._own) + len(self._steps) > MAX_PENDING:
             self._draw_pending()
 
@@ -98,9 +97,9 @@ class StepHistory:
         self._steps.append(None)
 
     def losses(self) -> LossCurves:
-        """Return the curves of the loss and the learning rate."""
+        """Return the curves of the loss, the learning rate and the reported values."""
         with self.drawn() as drawn:
-            return drawn.curves.losses.curves()
+            return replace(drawn.curves.losses.curves(), reported=self._reported)
 
     @contextmanager
     def drawn(self) -> Iterator[Drawn]:
@@ -109,7 +108,7 @@ class StepHistory:
         with self._drawing:
             self._curves.seconds = self._now()
             self._curves.rounds = self._rounds
-            yield Drawn(self._curves, list(self._reported), self.quiet_seconds)
+            yield Drawn(self._curves, self.quiet_seconds)
 
     def _now(self) -> float:
         now = time.monotonic()

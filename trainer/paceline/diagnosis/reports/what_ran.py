@@ -8,6 +8,7 @@ from paceline.base.terminal.text import printable
 from paceline_core.errors import SpecError
 from paceline_core.manifest import validation
 from paceline_core.manifest.pod_template import TRAINER_CONTAINER
+from paceline_core.manifest.run_policy import Branch
 from paceline_core.story import run_ids
 from paceline_core.story.description import Description, Submitted
 
@@ -64,6 +65,15 @@ def lines(described: Description) -> list[str]:
         *code,
         versions,
     ]
+
+
+def origin(branch: Branch | None) -> list[str]:
+    """Return the lines that name the run from which a run has branched, and what differs from it."""
+    if branch is None:
+        return []
+    where = f"step {branch.step:,}" if branch.step else "its newest checkpoint"
+    lines = [f"Branched from {branch.name} at {where}.", *(f"  {each}" for each in branch.differences)]
+    return [printable(line, LONGEST) for line in lines]
 
 
 def differences(descriptions: Sequence[Description]) -> list[tuple[str, ...]]:

@@ -53,7 +53,7 @@ STEPS = Metric("paceline_worker_steps_total", C, "Optimizer steps.", level=STAND
 STEP = Metric(
     "paceline_worker_step",
     G,
-    "Number of the last step. For an observed job or an unmodified script, it counts from the start of the process.",
+    "Number of the last step. It counts from the start of the process while the script's own step is not known.",
     level=STANDARD,
 )
 LAST_STEP = Metric(
@@ -234,6 +234,13 @@ LEARNING_RATE = Metric(
     "Latest learning rate: the largest among the optimizer's parameter groups.",
     ("optimizer",),
 )
+REPORTED = Metric(
+    "paceline_server_reported_value",
+    G,
+    "Latest value of each name that Trainer or Lightning logs, or that is passed to paceline.report (100 at most).",
+    ("name",),
+    only="reported by script",
+)
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
 REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients rejected.", ("worker", "reason"))
 PEERS_REJECTED = Metric(
@@ -394,6 +401,7 @@ SERVER = (
     MEMORY_LEFT,
     HEALTH_WARNING,
     MEAN_LOSS,
+    REPORTED,
     PEAK_LOSS,
     LEARNING_RATE,
     APPLIED,

@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from copy import deepcopy
 from functools import partial, wraps
 from pathlib import Path
 from types import ModuleType
@@ -24,6 +25,7 @@ from paceline.base._torch.lightning_totals import EpochTotals
 from paceline.keep_progress import fingerprints
 from paceline.keep_progress._torch.deferred_files import Writer
 from paceline.keep_progress._torch.replaced import raising_at_end, replaced, wrapped
+from paceline.keep_progress.branch import NO_STEP_LEFT, OwnSettings
 from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
 from paceline.keep_progress.kept_state import TrainedObjects
@@ -114,6 +116,7 @@ class KeptFit:
         self._save_checkpoint = trainer.save_checkpoint
         self._removals: dict[str, Callable[[], None]] = {}
         self._first_optimizers = ""
+        self._unranked: list[tuple[Any, dict[str, Any]]] = []
         self._last_step = 0
         self._is_within_epoch = False
         self._call: FrameworkCall
@@ -176,6 +179,8 @@ class KeptFit:
             self._keeper.cannot_keep(reason)
         elif call.begin(trainer.world_size, trainer.lightning_module, describe):
             self._wrap_loops()
+        if call.plan.is_branch:  # The earlier run's best checkpoints are not this one's to load or to delete.
+            self._unranked = [(each, deepcopy(each.state_dict())) for each in trainer.checkpoint_callbacks]
         if call.checkpoint and "weights_only" in inspect.signature(original).parameters and not any(arguments):
             arguments = (False,)  # The training has written this file, whose hyperparameters may be of any class.
         with call.loading():
@@ -206,11 +211,27 @@ class KeptFit:
         """Compare the optimizers' settings, which do not exist yet when the call is recognized, and then load."""
         self._first_optimizers = fingerprints.digest(list(map(fingerprints.of_optimizer, self._trainer.optimizers)))
         with self._call.loading():
-            if (part := self._call.part) is not None and part.loop["first_optimizers"] != self._first_optimizers:
+            if (part := self._call.part) is not None and self._call.plan.is_branch:
+                self._place_branch(part.loop)
+            elif part is not None and part.loop["first_optimizers"] != self._first_optimizers:
                 raise ValueError(OTHER_OPTIMIZER)
             original()
             if part is not None:
                 self._loop.load_state_dict(part.loop["loops"])
+            if self._call.plan.is_branch and self._is_done():
+                raise ValueError(NO_STEP_LEFT)
+
+    def _place_branch(self, saved: dict[str, Any]) -> None:
+        """Note the script's own settings, and change the saved position of a branch to where it continues."""
+        schedulers = [each.scheduler for each in self._trainer.lr_scheduler_configs]
+        self._call.own_settings = OwnSettings(self._trainer.optimizers, schedulers)
+        saved["should_stop"] = False
+        if saved["is_within_epoch"] and not self._call.keeps_position():
+            saved.update(is_within_epoch=False, loaders=None)
+            for counts in saved["loops"]["epoch_progress"].values():
+                counts.update(dict.fromkeys(counts, counts["started"]))
+            progress = saved["loops"]["epoch_loop.batch_progress"]
+            progress.update(current=dict.fromkeys(progress["current"], 0), is_last_batch=False)
 
     def _run(self, original: Callable[[], None]) -> None:
         """Wrap the loop over the epochs. Lightning would skip a finished training's hooks at its start and end."""
@@ -278,6 +299,8 @@ class KeptFit:
         self._totals.load_state_dict(saved["totals"])
         self._trainer._logger_connector._callback_metrics.update(saved["metrics"])
         self._call.restore()
+        for callback, state in self._unranked:
+            callback.load_state_dict(state)
 
     def _save(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
         original(*arguments, **keywords)
@@ -302,9 +325,11 @@ class KeptFit:
     def _after_epoch(self, original: Callable[[], None]) -> None:
         self._totals.end_epoch()
         original()
+        self._at_boundary(is_within_epoch=False, is_last=self._is_done() or self._stops_early())
+
+    def _is_done(self) -> bool:
         trainer = self._trainer
-        is_done = 0 <= trainer.max_steps <= trainer.global_step or 0 <= trainer.max_epochs <= trainer.current_epoch
-        self._at_boundary(is_within_epoch=False, is_last=is_done or self._stops_early())
+        return bool(0 <= trainer.max_steps <= trainer.global_step or 0 <= trainer.max_epochs <= trainer.current_epoch)
 
     def _stops_early(self) -> bool:
         return bool(self._trainer.should_stop and self._loop._can_stop_early)

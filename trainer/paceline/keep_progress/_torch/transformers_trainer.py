@@ -26,6 +26,7 @@ from paceline.base._torch import compat
 from paceline.keep_progress import generators, identity
 from paceline.keep_progress._torch.deferred_files import DeferredFile, Writer
 from paceline.keep_progress._torch.replaced import do_nothing, raising_at_end, replaced, wrapped
+from paceline.keep_progress.branch import NO_STEP_LEFT, OwnSettings
 from paceline.keep_progress.data_position import RECENT
 from paceline.keep_progress.framework_call import FrameworkCall
 from paceline.keep_progress.keeper import LACKS, Keeper
@@ -50,6 +51,8 @@ WRITERS = (
     ("peft.peft_model", "safe_save_file"),
 )
 TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+OWN_STATE = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
+BEST_STATE = ("best_metric", "best_global_step", "best_model_checkpoint")
 ONLY_SHOW = ("ProgressCallback", "NotebookProgressCallback", "JITCheckpointCallback")
 SET_BY_SAVING = ("architectures", "dtype", "torch_dtype")  # In a model's configuration.
 REPEATED_STREAM = "this release of Transformers cannot resume a stream after its first pass"
@@ -145,6 +148,9 @@ class KeptTrainer:
             if call.part.has_all_trained(trainer.model):
                 wrappers.enter_context(replaced(trainer, _load_from_checkpoint=do_nothing))
             self._loading.enter_context(call.loading())
+        if call.plan.is_branch:
+            wrap(trainer, create_scheduler=self._note_own_settings)
+            self._place_branch()
 
     def write_checkpoint(self, folder: Path) -> Path:
         """Have Trainer save into a folder, without a rotation, an upload or a callback. Return its checkpoint."""
@@ -198,6 +204,36 @@ class KeptTrainer:
         while self._rotations:
             self._rotations.pop(0)()
 
+    def _place_branch(self) -> None:
+        """Change the saved position of a branch to the one at which it continues."""
+        assert self._call.part is not None
+        loop = self._call.part.loop
+        args = self._trainer.args
+        epoch, fraction = divmod(
+            loop["state"]["epoch"], 1
+        )  # A training that has ended within an epoch continues there.
+        is_same = loop["state"]["train_batch_size"] == args.train_batch_size
+        is_same &= self._call.part.data["batches"] % args.gradient_accumulation_steps == 0
+        loop["is_within_epoch"] = bool(fraction) and self._call.keeps_position(is_same)
+        loop["epoch"] = int(epoch) + (bool(fraction) and not loop["is_within_epoch"])
+
+    def _note_own_settings(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        scheduler = original(*arguments, **keywords)
+        self._call.own_settings = OwnSettings([scheduler.optimizer], [scheduler])
+        return scheduler
+
+    def _renew_state(self, loop: dict[str, Any]) -> None:
+        """Keep the earlier run's limits, intervals and best checkpoint out of a branch. Raises ValueError."""
+        trainer = self._trainer
+        state = trainer.state
+        if state.global_step >= state.max_steps or loop["epoch"] >= state.num_train_epochs:
+            raise ValueError(NO_STEP_LEFT)
+        if trainer._train_batch_size != trainer.args.train_batch_size:
+            raise ValueError("this release of Transformers keeps the checkpoint's batch size; give the same one")
+        state.compute_steps(trainer.args, state.max_steps)
+        loop["state"] |= {name: getattr(state, name) for name in OWN_STATE} | dict.fromkeys(BEST_STATE)
+        loop["state"]["train_batch_size"] = trainer.args.train_batch_size
+
     def _first_position(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Wrap the method that returns the finished epochs and batches. Trainer only derives them from the step."""
         position = original(*arguments, **keywords)
@@ -231,6 +267,8 @@ class KeptTrainer:
                 self._has_length() or call.plan.is_last or hasattr(trainer, "_init_training_state")
             ):
                 raise ValueError(REPEATED_STREAM)
+            if call.plan.is_branch:
+                self._renew_state(loop)
         # Persistent workers draw their seed only when they start.
         started = [trainer.get_eval_dataloader(None if name == "eval" else name) for name in loop["evaluated"]]
         for loader in (*started, *([self._loader] if loop["epoch"] else [])):

@@ -10,7 +10,6 @@ from msgspec import structs
 from paceline.base.terminal import script_warnings, standard_streams
 from paceline.base.terminal.text import printable, printable_lines
 from paceline.diagnosis.analysis.job import Job
-from paceline.diagnosis.analysis.progress_tracker import WorkerReport
 from paceline.diagnosis.analysis.step_log import StepLog
 from paceline.diagnosis.observe import job_start, outcome
 from paceline.diagnosis.observe.attempt import GRACE_SECONDS, LONGEST
@@ -107,7 +106,7 @@ class MeasuredJob:
         self._groups[pod] = group
         self._pods[rank] = pod
         self._problems.pop(pod, None)
-        self._add_to_timeline(self.statistics.add(rank, record, time.monotonic()))
+        self.statistics.add(rank, record, time.monotonic())
 
     def add_starting(self, pod: int, records: Sequence[StartRecord]) -> None:
         """Record a pod's processes that have started but are not training yet."""
@@ -145,7 +144,7 @@ class MeasuredJob:
 
         If the command's last program made no updates, as in an evaluation, report the training that ran before it.
         """
-        self._add_to_timeline(self.statistics.measured.release())
+        self.statistics.measured.release()
         self.statistics.measured.close()
         if self.has_succeeded and self._trained is not None and not self.statistics.measured.version:
             self.statistics, self._pods, self.earlier_losses = self._trained
@@ -272,7 +271,7 @@ class MeasuredJob:
 
     def _restart(self, group: Group) -> None:
         previous = self.statistics
-        self._add_to_timeline(previous.measured.release())
+        previous.measured.release()
         previous.measured.close()
         if (progress := previous.measured.progress()) is not None:
             report = TimeSpent.of_progress(progress, None, time.time(), self._launch.attempt or 0)
@@ -310,11 +309,7 @@ class MeasuredJob:
         timeout = self._launch.stall_timeout
         tracker = StallTracker(stall_timeout=timeout, hint=stalls.hint(timeout))
         job = replace(job, level=self._metrics.level).with_disks_of(self._launch)
-        return JobStatistics(job, None, self._metrics, log, tracker, self._earlier_ledger)
+        return JobStatistics(job, None, self._metrics, log, tracker, self._earlier_ledger, self.timeline.add_steps)
 
     def _earlier_ledger(self) -> Ledger | None:
         return self._ledger or published_events.earlier_ledger(self._launch)
-
-    def _add_to_timeline(self, reports: Sequence[WorkerReport]) -> None:
-        for report in reports:
-            self.timeline.add_steps(report.worker, report.rows)

@@ -14,7 +14,7 @@ from paceline.base.files import bounded_reading
 from paceline.base.manifest.redaction import masked
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST, Run
 from paceline.launch.local.planned_kills import PlannedKill
-from paceline.launch.local.run_options import RunOptions
+from paceline.launch.local.run_options import SAVES, RunOptions
 from paceline.training.backends.parameter_server.server.sequencer import read_arrivals
 from paceline.training.checkpoint.storage import folder_probe, lookup
 from paceline.training.checkpoint.storage.checkpoint_folder import Folder
@@ -30,7 +30,6 @@ from paceline_core.manifest.pod_template import TRAINER_CONTAINER, Container, ex
 from paceline_core.manifest.secret_values import HIDDEN
 from paceline_core.spec import DistributedTraining, TrainingSpec
 
-SAVES = "progress"  # With `runPolicy.keepProgress`. A resumed run has a link to that of the first run.
 ARRIVALS = "arrivals-ps-0.csv"
 PYTHON_OPTION = re.compile(r"-[a-zA-Z]*?([cmWX])(.*)")  # An option whose value is attached or in the next argument.
 FIRST_ENTRIES = 10_000  # Arrival log entries to check before starting; the server reads the rest.

@@ -22,9 +22,9 @@ from paceline.base.terminal.text import own_command
 from paceline.diagnosis.reports.sources.run_folders import MANIFEST
 from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.planned_kills import PlannedKills
-from paceline.launch.local.preflight import SAVES, Request
+from paceline.launch.local.preflight import Request
 from paceline.launch.local.run_events import RunEvents
-from paceline.launch.local.run_options import OPTIONS
+from paceline.launch.local.run_options import OPTIONS, SAVES
 from paceline.training.checkpoint.manifest import Manifest
 from paceline.training.checkpoint.storage import lookup
 from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder

@@ -22,10 +22,10 @@ from paceline.diagnosis.reports.sources.run_folders import MANIFEST
 from paceline.diagnosis.reports.story.run_story import EVENTS
 from paceline.launch.local.display import Display
 from paceline.launch.local.failures import runner_failure
-from paceline.launch.local.preflight import SAVES, Request, check, cluster_only
+from paceline.launch.local.preflight import Request, check, cluster_only
 from paceline.launch.local.restarts import LOGS, RunHistory
 from paceline.launch.local.run_monitor import RunMonitor
-from paceline.launch.local.run_options import OPTIONS
+from paceline.launch.local.run_options import OPTIONS, SAVES
 from paceline.launch.local.run_processes import Interrupts, RunProcesses
 from paceline_core.errors import SpecError
 

@@ -11,6 +11,7 @@ from paceline_core import modes
 from paceline_core.errors import SpecError
 
 OPTIONS = "options.json"
+SAVES = "progress"  # With `runPolicy.keepProgress`. A resumed run has a link to that of the first run.
 
 
 class RunOptions(BaseModel):

@@ -142,7 +142,7 @@ class AttemptRecord:
         writer = self.uploads.writer
         told = events.merged(Events((Attempt(writer.attempt, writer.start / 1e3),)), state.events)
         told = replace(told, ledger=replay.completed(told, state.timelines))
-        figures = summary.of_events(told, self._ended_at or time.time(), self._loss, state.description.gpus)
+        figures = summary.of_events(told, self._ended_at or time.time(), self._loss, state.description, state.timelines)
         pods = saved_reports.storing_pods(self._spec)
         return StoredSummary(state.description.namespace, pods, self.has_ended, figures)
 
@@ -156,7 +156,7 @@ class AttemptRecord:
         if self.scratch is not None:
             with suppress(OSError, ValueError):
                 status = Status.from_json(json.loads((self.scratch / STATUS).read_bytes()))
-                self._loss = summary.mean_loss(worker.loss for worker in status.workers)
+                self._loss = summary.mean_loss(status)
 
     def _current_state(self) -> State:
         return replace(self._state, events=self.events)

@@ -42,6 +42,7 @@ def prepare(launch: ProcessSettings, parents: Sequence[str], saves_folder: str =
                 save_seconds=launch.spec.run_policy.extra_save_seconds,
                 staging=parents,
                 may_stage_on_disk=LIMITED_DISK not in os.environ,
+                branch=branch.model_dump() if (branch := launch.spec.run_policy.branch) else None,
             )
     standard_streams.say(script_warnings.PREFIX + NO_FOLDER)
     return None
@@ -67,7 +68,7 @@ class HeldStop:
         self._folder.cancel()
 
     def note_success(self, worker: int, workers: int) -> None:
-        """Note that this worker has exited with 0. Once all have, and none for a stop, the saves are deleted."""
+        """Note that this worker has exited with 0. Once all have, and none for a stop, the saves are pruned."""
         if (folder := self._folder.saves()) is not None and self._folder.deadline() is None and not self.is_agreed():
             saves.note_success(folder, self._attempt, worker, workers)
 

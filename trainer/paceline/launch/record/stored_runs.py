@@ -15,14 +15,16 @@ from paceline.base.storage import daemon_threads
 from paceline.diagnosis.reports.sources import saved_reports
 from paceline.diagnosis.reports.sources.saved_reports import PodRecord
 from paceline.launch.record import layout, record_folders, report_files
-from paceline.launch.record.layout import StoredSummary
+from paceline.launch.record.layout import StoredSummary, Writer
 from paceline.launch.record.record_folders import RecordFolder
 from paceline.launch.record.stored_record import StoredRecord
+from paceline_core.diagnosis.reported import evaluation_loss
 from paceline_core.errors import PacelineError, SpecError, StoreUnreachable
 from paceline_core.manifest.record_policy import FOLDER, WITNESSES
 from paceline_core.story.summary import RunSummary
 
-SUMMARY_BYTES = 16 << 10
+SUMMARY_BYTES = 128 << 10
+EARLIER_ATTEMPTS = 5  # So many are searched for an evaluation, if the last attempt has made none.
 
 
 class StoredRun(Struct, frozen=True):
@@ -60,13 +62,13 @@ def _of_summary(folder: RecordFolder) -> tuple[str, RunSummary] | None:
     if not witnesses:
         return None
     # The first of the witnesses has the measurements.
-    writer = max(witnesses, key=lambda each: (each.attempt, -WITNESSES.index(each.pod), each.start))
-    stored = None
-    with suppress(SpecError, msgspec.DecodeError, RecursionError):
-        store = storage.of(f"{folder.training_url}/{FOLDER}", storage.CLIENT_SECONDS)
-        stored = msgspec.json.decode(store.read(writer.summary(folder.uid), SUMMARY_BYTES) or b"", type=StoredSummary)
-    if stored is None:
+    ranked = sorted(witnesses, key=lambda each: (each.attempt, -WITNESSES.index(each.pod), each.start))
+    *earlier, writer = list({each.attempt: each for each in ranked}.values())[-EARLIER_ATTEMPTS - 1 :]
+    if (stored := _read_summary(folder, writer)) is None:
         return None
+    while earlier and not evaluation_loss(stored.summary.reported) and (before := _read_summary(folder, earlier.pop())):
+        reported = before.summary.reported | stored.summary.reported
+        stored = replace(stored, summary=replace(stored.summary, reported=reported))
     if stored.summary.result and stored.has_ended:
         return stored.namespace, stored.summary
     outcomes = StoredRecord(folder.url).outcomes(writer.attempt)
@@ -75,6 +77,13 @@ def _of_summary(folder: RecordFolder) -> tuple[str, RunSummary] | None:
         return None  # After a failure or a stop, another witness may know more.
     ends = [PodRecord(code=0)] * len(latest)
     return stored.namespace, replace(stored.summary, result=saved_reports.outcome_of(ends, stored.pods))
+
+
+def _read_summary(folder: RecordFolder, writer: Writer) -> StoredSummary | None:
+    with suppress(SpecError, msgspec.DecodeError, RecursionError):
+        store = storage.of(f"{folder.training_url}/{FOLDER}", storage.CLIENT_SECONDS)
+        return msgspec.json.decode(store.read(writer.summary(folder.uid), SUMMARY_BYTES) or b"", type=StoredSummary)
+    return None
 
 
 def _of_pieces(folder: RecordFolder) -> tuple[str, RunSummary]:

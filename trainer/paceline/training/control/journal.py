@@ -7,14 +7,14 @@ workers then get the same answer, even if some had already received it from the 
 import functools
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
 
-from paceline.base.json_text import Number
 from paceline.base.transport.frames import VALUE_LIMIT, to_json
 from paceline.base.transport.messages import Message
+from paceline.diagnosis.records.reported_step import ReportedPoints
 from paceline.training.control.messages import Checksums
 from paceline.training.control.store_requests import (
     AddToKey,
@@ -65,7 +65,7 @@ class StepAnswered(Message, frozen=True, tag_field="op", tag="save"):
 class ValuesReported(Message, frozen=True, tag_field="op", tag="reported"):
     """A journal entry with the newest value of each metric that the script has reported."""
 
-    values: dict[str, Number]
+    values: ReportedPoints
 
 
 class WeightsReported(Message, frozen=True, tag_field="op", tag="weights"):
@@ -136,7 +136,7 @@ class Journal:
                 case Meet():
                     self._put(WorkersMet())
 
-    def reported(self, values: Mapping[str, Number]) -> None:
+    def reported(self, values: ReportedPoints) -> None:
         """Record values that the script reported."""
         with self._lock:
             before = self._entries.get((ValuesReported, None))

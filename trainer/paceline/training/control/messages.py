@@ -4,11 +4,10 @@ from typing import Annotated, Any
 
 import msgspec
 
-from paceline.base.json_text import Number
 from paceline.base.transport.frames import UNREADABLE
 from paceline.base.transport.messages import Count, Group, Hello, Message
 from paceline.diagnosis.records.reported_samples import ReportedSamples
-from paceline.diagnosis.records.reported_step import ReportedStep
+from paceline.diagnosis.records.reported_step import ReportedPoints, ReportedStep
 from paceline.training.model.signature import Signature
 from paceline_core.diagnosis.measurements import WorkerFacts
 from paceline_core.errors import ProtocolError
@@ -48,7 +47,7 @@ class StepsReport(Message, frozen=True):
     """A message with the steps and values that a worker has measured since its last report."""
 
     steps: list[ReportedStep] = msgspec.field(name="rows")
-    values: dict[str, Number] = msgspec.field(name="reported")  # From paceline.report().
+    values: ReportedPoints = msgspec.field(name="reported")  # From paceline.report().
     resumed_step: Count = msgspec.field(default=0, name="went_on")
     # The optimizer group, step and parameter name of each non-finite gradient.
     non_finite_gradients: tuple[tuple[Group, Count, str], ...] = msgspec.field(default=(), name="gradients")

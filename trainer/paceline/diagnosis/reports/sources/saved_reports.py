@@ -155,8 +155,8 @@ def summary_of(files: Mapping[str, bytes]) -> RunSummary:
     started = min((attempt.started for attempt in told.attempts), default=0.0)
     latest = max([started, told.ledger.until if told.ledger else 0.0])
     until = latest if result.duration_seconds is None else started + result.duration_seconds
-    loss = summary.mean_loss(worker.loss for worker in _status(files).workers)
-    figures = summary.of_events(told, until, loss, description_in(files).gpus, is_whole=True)
+    loss = summary.mean_loss(_status(files))
+    figures = summary.of_events(told, until, loss, description_in(files), _timelines(files), is_whole=True)
     return msgspec.structs.replace(figures, result=result.result)
 
 
@@ -176,15 +176,19 @@ def _status(files: Mapping[str, bytes]) -> Status:
         return Status(workers=())
 
 
+def _timelines(files: Mapping[str, bytes]) -> list[Timeline]:
+    try:
+        return msgspec.json.decode(files[timeline_recorder.FILE], type=list[Timeline])
+    except msgspec.DecodeError as error:
+        raise SpecError([f"{timeline_recorder.FILE} of the record is corrupt: {error}"]) from None
+
+
 def _with_ledger(files: Mapping[str, bytes], result: Result, is_current: bool) -> Events:
     """Return a record's events with a whole ledger. `is_current` means that they have that of the training's status."""
     told = events_in(files)
     if is_current and told.ledger is not None and told.ledger.starts:
         return told
-    try:
-        timelines = msgspec.json.decode(files[timeline_recorder.FILE], type=list[Timeline])
-    except msgspec.DecodeError as error:
-        raise SpecError([f"{timeline_recorder.FILE} of the record is corrupt: {error}"]) from None
+    timelines = _timelines(files)
     started = min((attempt.started for attempt in told.attempts), default=0.0)
     ended = told.ended or (None if result.duration_seconds is None else started + result.duration_seconds)
     # The ledger of an operator up to 0.5.0 has no starts, and so cannot be continued.

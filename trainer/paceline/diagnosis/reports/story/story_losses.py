@@ -10,7 +10,7 @@ from paceline_core.story.timeline import Span, Timeline
 
 
 def of_story(story: Story) -> LossCurves:
-    """Return the first optimizer's loss, for all workers together."""
+    """Return the first optimizer's loss, for all workers together, and the reported values."""
     timelines = story.timelines[-loss_curves.MAX_RESTARTS :]
     return loss_curves.joined(*(part for timeline in timelines for part in _parts(story, timeline)))
 
@@ -41,4 +41,5 @@ def _parts(story: Story, timeline: Timeline) -> Iterator[LossCurves]:
             has_own_steps=story.has_own_steps(timeline.attempt),
             workers=int(bool(own)),
             curves=(Curve("loss", 1, None, own),),
+            reported={} if later else timeline.reported,
         )

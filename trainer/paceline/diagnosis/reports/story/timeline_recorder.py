@@ -15,6 +15,7 @@ from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.reports.charts.downsampling import Curves, Point
 from paceline.diagnosis.reports.loss_curves import for_axis
 from paceline_core.bounds import MAX_COUNT
+from paceline_core.diagnosis.reported import ReportedCurves, continued
 from paceline_core.lifecycle.launch import ProcessSettings
 from paceline_core.story.events import LATEST
 from paceline_core.story.timeline import (
@@ -68,11 +69,16 @@ class TimelineRecorder:
         self._spans: list[Span] = []
         self._typical = 0.0  # Seconds of a step.
         self._stalls: list[StallStacks] = []
+        self._reported: ReportedCurves = {}
         self._updated = began
         self._saved = (0.0, 0.0)  # When it was last saved, and the `_updated` of that version.
 
-    def add_steps(self, worker: int, rows: Sequence[ReportedStep]) -> None:
-        """Add the steps that a worker has reported."""
+    def add_steps(self, worker: int, rows: Sequence[ReportedStep], reported: ReportedCurves | None = None) -> None:
+        """Add the steps and the values that a worker has reported."""
+        if reported:
+            with self._lock:
+                self._reported = continued(self._reported, reported)
+                self._updated = time.time()
         self.add(
             worker, [TimelineSample(row.time, row.version, row.wall, row.latency, row.losses().get(1)) for row in rows]
         )
@@ -112,6 +118,7 @@ class TimelineRecorder:
                 loss=self._points(LOSS),
                 latency={name: points for name in names if (points := self._points(name))},
                 stalls=tuple(self._stalls),
+                reported=self._reported,
             )
 
     def encoded(self, continues_numbering: bool) -> bytes:
