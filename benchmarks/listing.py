@@ -41,14 +41,32 @@ def copy_record(source: Path, bucket: Path, names: int) -> None:
         uid = str(uuid.uuid4())
         shutil.copytree(source / records.UID, target / uid)
         for summary in source.glob("*.json"):
-            shutil.copy(summary, target / summary.name.replace(records.UID, uid))
+            stored = json.loads(summary.read_text())
+            stored["summary"] |= {
+                "labels": {"sweep": "rates" if number % 2 else "other"},
+                "reported": {"eval_loss": number * 7919 % RUNS} | {f"value {each}": 0.5 for each in range(20)},
+                "command": ["torchrun", "train.py", *(f"--option{each}=1" for each in range(30)), f"--lr={number}"],
+            }
+            (target / summary.name.replace(records.UID, uid)).write_text(json.dumps(stored))
 
 
 def list_once(address: str, variables: dict[str, str]) -> float:
-    """Return the seconds that the whole command takes, without a cluster."""
-    command = [sys.executable, "-m", "paceline.cli", "list", address, "-o", "json"]
+    """Return the seconds that the whole command takes, with a filter and sorted, without a cluster."""
+    command = [
+        sys.executable,
+        "-m",
+        "paceline.cli",
+        "list",
+        address,
+        "-l",
+        "sweep=rates",
+        "--sort",
+        "loss",
+        "-o",
+        "json",
+    ]
     began = time.perf_counter()
     done = subprocess.run(command, env=os.environ | variables | {"KUBECONFIG": os.devnull}, capture_output=True)
     seconds = time.perf_counter() - began
-    assert [run["phase"] for run in json.loads(done.stdout)] == ["Succeeded"] * RUNS, done.stderr
+    assert [run["phase"] for run in json.loads(done.stdout)] == ["Succeeded"] * (RUNS // 2), done.stderr
     return seconds

@@ -93,9 +93,9 @@ class Pods:
         self._started.append(Pod(self.root, f"{self.url}/results/{uid}", ordinal, **settings))
         return self._started[-1].begin(attempt)
 
-    def download(self, overwrite=False, **more):
+    def download(self, overwrite=False, paths=(), **more):
         return Stored(Location.of_url(self.url), more.pop("uid", "")).download(
-            None, Target(self.root / "target", overwrite), **more
+            None, Target(self.root / "target", overwrite, paths=paths), **more
         )
 
     def close(self):

@@ -2811,6 +2811,41 @@ spec:
                     description: 'With `keepProgress`, the seconds after which Paceline saves a Trainer or Lightning script
                       that has not saved; 0 turns these saves off. Default: as often as costs 1% of the time, but at most
                       every 30 s.'
+                  branch:
+                    description: 'With `keepProgress`, begin at a checkpoint of an earlier run, with this training''s settings.
+                      Default: begin as the script does.'
+                    required:
+                    - run
+                    - name
+                    type: object
+                    properties:
+                      run:
+                        description: The UID of the earlier training.
+                        maxLength: 36
+                        pattern: ^[0-9a-f-]{32,36}$
+                        type: string
+                      name:
+                        description: What messages call that run.
+                        maxLength: 1000
+                        type: string
+                      folder:
+                        description: 'The path of that training''s folder `results` in the workers, if it had a shared folder.
+                          Default: none, because both trainings save to one volume.'
+                        maxLength: 4096
+                        type: string
+                      step:
+                        maximum: 2147483647
+                        minimum: 1
+                        type: integer
+                        description: 'The checkpoint''s step. Default: the newest.'
+                      differences:
+                        description: 'The settings that differ from that run, for the log and `paceline describe`. Default:
+                          none.'
+                        maxItems: 50
+                        type: array
+                        items:
+                          maxLength: 300
+                          type: string
                   restartStrategy:
                     description: 'Whether a full restart keeps the healthy pods and restarts their processes, or recreates
                       all pods. Default: InPlace, but the workers are recreated if an init container may fetch their checkpoint.'

@@ -37,6 +37,8 @@ def updated(
     attempt = before.get("attempt", 0)  # The state may have moved on to the next one.
     ledger = _with_restart(ledger, observed, state, before)
     stage = _stage(observed, state, desired_workers, progress)
+    if state.result == "Failed" and ledger.stage is Stage.TRAINING:  # The time since its last step is no shutdown.
+        stage = Stage.RESTART
     for pod in (*observed.pods, *observed.last_seen):  # A command's coordinator may outlast its attempt.
         is_late = pod.attempt < attempt and in_place.only_measures(observed, pod)
         if is_late and (late := training_answer.last_report([pod])) is not None:
@@ -48,7 +50,7 @@ def updated(
         ledger = account(ledger, stage, now, replace(report, attempt=attempt))
     if last is None and (step := training_answer.last_update_of_workers(pods)) is not None:
         ledger = with_last_step(ledger, attempt, step, now)
-    return account(ledger, stage, now)
+    return account(account(ledger, stage, now), Stage.STOPPED if state.result else stage, now)
 
 
 def seconds_left(ledger: Ledger | None, step: int, total_steps: int) -> float | None:

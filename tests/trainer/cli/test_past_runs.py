@@ -143,7 +143,7 @@ def test_gpu_hours_leave_out_the_wait_for_pods_and_suspensions(stage, hours):
     }
     goodput["lostSeconds"] = {"pending": 3600, "restart": 1800}
     told = Events(ledger=records.events.ledger_of_status({"goodput": goodput}))
-    assert summary.of_events(told, 11 * 3600, None, gpus=8).gpu_seconds == hours * 3600
+    assert summary.of_events(told, 11 * 3600, None, description.Description(gpus=8)).gpu_seconds == hours * 3600
 
 
 def described_in(cluster: Cluster):  # noqa: F811

@@ -44,6 +44,25 @@ def test_download_merges_what_the_workers_wrote(pods, tmp_path):
     assert contents(tmp_path / "target") == first | others
 
 
+@pytest.mark.parametrize(
+    ("paths", "expected"),
+    [
+        (["out/model.bin"], ["out/model.bin"]),
+        (["./out/*.json", "weights.safetensors"], ["out/config.json", "weights.safetensors"]),
+        (["out/checkpoint-1/"], ["out/checkpoint-1/config.json", "out/checkpoint-1/model.bin"]),
+        (["**/model.bin"], ["out/checkpoint-1/model.bin", "out/model.bin"]),
+    ],
+)
+def test_download_fetches_only_the_given_paths(pods, tmp_path, paths, expected):
+    names = [f"{folder}/{name}" for folder in ("out", "out/checkpoint-1") for name in ("model.bin", "config.json")]
+    pods.start(0).writes({name: name for name in names}, {"weights.safetensors": "final"}).ends()
+    pods.start(1).ends()
+    pods.download(paths=paths)
+    assert sorted(contents(tmp_path / "target")) == expected
+    with pytest.raises(SpecError, match=r"no result matches model\.bin; .* has out/checkpoint-1, out/config\.json"):
+        pods.download(paths=["model.bin"])
+
+
 def test_download_joins_a_sharded_model_only_from_one_attempt(pods):
     def succeed(rank, attempt, tensor):
         pod = pods.start(rank, attempt)

@@ -193,7 +193,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--output",
         type=Path,
         metavar="FILE",
-        help="output file (default: RUN/report.html, or comparison.html in the first of several runs)",
+        help="output file (default: report.html or comparison.html in the first run's folder, or in its latest attempt's)",
     )
     cluster_options.add_volume_user(report)
     report.set_defaults(command=_report)
@@ -252,7 +252,7 @@ def _validate(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from paceline.cli import branch_options, resume_options
+    from paceline.cli import branch_options, resume_options, web
     from paceline.cli.checkpoint_command import as_spec_errors, checkpoint_of, root_of
     from paceline.launch.local.background_output import in_background
     from paceline.launch.local.display import JsonDisplay, TextDisplay
@@ -315,12 +315,14 @@ def _run(options: argparse.Namespace) -> int:
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
         with as_spec_errors(), in_background(on_lost):
-            return run(request, JsonDisplay() if options.output == "json" else TextDisplay())
+            code = run(request, JsonDisplay() if options.output == "json" else TextDisplay())
     except SpecError:
         if options.run_dir is None:
             with suppress(OSError):
                 folder.rmdir()  # It was created for this run and is still empty.
         raise
+    web.end_local_page(folder)
+    return code
 
 
 def _check_resume(options: argparse.Namespace) -> int:

@@ -13,6 +13,8 @@ def explain(run: Run) -> Iterator[str]:
     """Yield the lines of the comparison table and a recommendation. Raises SpecError if there are too few steps."""
     times = measured(run)
     spec = run.training().spec
+    if spec.runs_command:
+        raise SpecError([f"{run.name}: a command cannot use another strategy; that needs paceline.distribute()"])
     estimates = advice.compared(times, spec.mode, spec.knobs)
     current = estimates[spec.mode]
     width = max(map(len, estimates))

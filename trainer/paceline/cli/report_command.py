@@ -78,6 +78,7 @@ def page(run: Run) -> tuple[str, int]:
     is_downloaded = _is_downloaded(run, result)
     if (described := run.description()) and described.uid:
         kind = ", ".join(filter(None, (f"run {run_ids.short(described.uid)}", kind)))
+    leading = sections.leading(facts) if facts.steps.workers else []
     text = rendering.render(
         rendering.REPORT,
         name=name,
@@ -88,7 +89,9 @@ def page(run: Run) -> tuple[str, int]:
         tiles=_tiles(facts, has_restarted=is_downloaded and bool(result.full_restarts)),
         story=story_section.section(story, has_all_steps=not is_downloaded),
         failure=_failure(run, result.error),
+        lead=len(leading),
         sections=[
+            *leading,
             *filter(None, [sections.account(facts)]),
             *_sections(snapshot, facts),
             *tables.sections(run.evidence()),
@@ -112,7 +115,7 @@ def facts_of(snapshot: Snapshot, result: Result, training: DistributedTraining |
     size = len(status.workers) if status else None
     if training and not training.spec.runs_command:
         size = training.spec.world_size
-    steps = steps_csv.read(run.folder, size, rounds=modes.mode(strategy).knobs.measures_lag)
+    steps = steps_csv.read(run.folder, size, modes.mode(strategy).knobs.measures_lag, story.outages)
     goodput = snapshot.goodput or (status.goodput if status else None)
     losses = _losses(run, story, steps, _is_downloaded(run, result))
     return Facts(
@@ -175,12 +178,10 @@ def _sections(snapshot: Snapshot, facts: Facts) -> list[Section]:
         heat_map.section(facts),
         *code,
         sections.time_spent(facts.goodput),
-        sections.latency(facts),
         sections.phases(facts),
         sections.staleness(facts),
         sections.rejections(facts),
         sections.strategies(facts),
-        sections.workers(facts),
     ]
     return [section for section in candidates if section is not None]
 

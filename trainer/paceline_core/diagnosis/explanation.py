@@ -39,6 +39,8 @@ def explain(period: Period) -> list[Finding]:
     unsure = _with_unseen_waits(period)
     for cause in PER_WORKER:
         gaps = _at_fault(losses, cause, period.facts)
+        if cause is FindingCause.COMPUTE:
+            gaps = {worker: gap for worker, gap in gaps.items() if not _is_unlucky(period, worker, gap)}
         if unsure and cause in NEEDS_ALL_WAITS:
             gaps = {
                 worker: gap for worker, gap in gaps.items() if cause is FindingCause.COMPUTE and worker not in unsure
@@ -53,6 +55,15 @@ def explain(period: Period) -> list[Finding]:
         remaining[rest] += sum(losses.lost[cause]) - seconds
     found += SharedLosses(period, remaining).notable()
     return sorted((wording.finding(loss, period) for loss in found), key=lambda finding: -finding.cost)
+
+
+def _is_unlucky(period: Period, worker: int, gap: float) -> bool:
+    """Return True if all workers wait for the CPUs of one busy node, and this one is late because it waits longer."""
+    own = period.facts[worker]
+    if not all(each.node == own.node and each.cpu.is_contended for each in period.facts):
+        return False
+    more = own.cpu.waiting - min(each.cpu.waiting for each in period.facts)
+    return more * period.losses.seconds / period.losses.steps >= gap / 2
 
 
 def _waits_for_streams(period: Period) -> bool:

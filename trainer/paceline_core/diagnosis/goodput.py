@@ -89,7 +89,8 @@ class Goodput:
         self.lost[reason] += at - self._until  # type: ignore[assignment]
         self._until = at
 
-    def status(self) -> GoodputStatus:
-        """Return the breakdown for /status and result.json."""
-        lost: dict[str, float] = {str(reason): seconds for reason, seconds in self.lost.items() if seconds > 0}
+    def status(self, outage: float = 0.0) -> GoodputStatus:
+        """Return the breakdown for /status and result.json, with the seconds of an outage that is not accounted yet."""
+        whole = {**self.lost, Loss.RESTART: self.lost[Loss.RESTART] + outage}
+        lost: dict[str, float] = {str(reason): seconds for reason, seconds in whole.items() if seconds > 0}
         return GoodputStatus(seconds=self.productive + sum(lost.values()), productive=self.productive, lost=lost)

@@ -238,6 +238,11 @@ def with_last_step(ledger: Ledger, attempt: int, step: int, now: float) -> Ledge
     return account(ledger, ledger.stage, now, TimeSpent(seconds, progress, None, attempt))
 
 
+def failed(ledger: Ledger) -> Ledger:
+    """Return the ledger of a training that has failed, whose time since its last step is lost to that failure."""
+    return replace(ledger, stage=Stage.RESTART) if ledger.stage is Stage.TRAINING else ledger
+
+
 def settled(ledger: Ledger, now: float) -> Ledger:
     """Return the ledger with the time up to `now` added, if the stage is pending, startup or restart."""
     if ledger.stage not in UNTIL_IT_TRAINS:

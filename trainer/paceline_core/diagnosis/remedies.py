@@ -121,7 +121,10 @@ RAISE_CPU_LIMIT = Remedy(
 )
 OWN_WORK = (
     Remedy("Save or log less often, or in the background.", *_part(Activity.WRITING)),
-    Remedy("Do this work less often, in the background, or on all workers.", lambda seen: seen.loss.gaps and seen.line),
+    Remedy(
+        "Do this work less often or in the background, or divide it among the workers.",
+        lambda seen: seen.loss.gaps and seen.line,
+    ),
 )
 TABLE: dict[FindingCause | Kind, tuple[Remedy, ...]] = {
     Kind.HELD_CLOCK: (

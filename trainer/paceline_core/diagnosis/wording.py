@@ -1,5 +1,6 @@
 """Write the text of a finding about lost time."""
 
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,6 +17,7 @@ from paceline_core.statements import Statement
 
 POWER_LIMIT = "its power limit"  # As workers report it in `gpu_limits`.
 CLOCK_SHARE = 0.25  # A GPU's lower clock is evidence if it explains this share of the extra compute.
+SAME_TIME = 0.1  # Beyond this difference, the latest growth does not explain a finding's cost.
 NAMED_SHARE = 0.15  # A named line has at least this share of its finding's time,
 NAMED_COST = 0.03  # and this share of the step.
 
@@ -95,6 +97,8 @@ def finding(loss: LostTime, period: Period) -> Finding:
     seen = Seen(replace(loss, kind=kind), min(1.0, per_step / step), step, line, own)
     advice, gain = remedies.advice(seen)
     evidence += statements.first(REASONS, seen)
+    if loss.slowdown and not math.isclose(loss.slowdown.after - loss.slowdown.before, per_step, rel_tol=SAME_TIME):
+        evidence += f"; over all these steps, it costs {duration(per_step)} of a mean step of {duration(step)}"
     if line is not None:
         share = min(seen.cost, seconds / step)
         call = _call(line, period.stacks(rank))

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from paceline_core.diagnosis.attempt_progress import AttemptProgress
-from paceline_core.diagnosis.ledger import Ledger, RestartTimes, Stage, account
+from paceline_core.diagnosis.ledger import Ledger, RestartTimes, Stage, account, failed
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.status import GoodputStatus
 from paceline_core.story import events
@@ -59,6 +59,6 @@ class Chronicle:
         self._events = events.merged(self._events, Events((Attempt(number, now),)))
         self._attempt_count += 1
 
-    def stop(self, now: float) -> None:
+    def stop(self, now: float, has_failed: bool = False) -> None:
         """Close the ledger at the end of the training."""
-        self.ledger = account(self.ledger, Stage.STOPPED, now)
+        self.ledger = account(failed(self.ledger) if has_failed else self.ledger, Stage.STOPPED, now)

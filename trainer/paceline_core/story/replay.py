@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from paceline_core.diagnosis.attempt_progress import AttemptProgress, StepOrigin
-from paceline_core.diagnosis.ledger import Ledger, Stage, account
+from paceline_core.diagnosis.ledger import Ledger, Stage, account, failed
 from paceline_core.diagnosis.time_spent import TimeSpent
 from paceline_core.status import GoodputStatus
 from paceline_core.story.events import RESTARTED, Events
@@ -47,7 +47,9 @@ def completed(events: Events, timelines: Sequence[Timeline], last: GoodputStatus
         ledger = account(ledger, Stage.TRAINING, final.end, TimeSpent.of_progress(progress, shares, None, attempt))
     if events.ended is None:
         return ledger
-    return account(ledger, Stage.STOPPED, max(events.ended, ledger.until))
+    return account(
+        failed(ledger) if events.result == "Failed" else ledger, Stage.STOPPED, max(events.ended, ledger.until)
+    )
 
 
 def _follows_failure(events: Events, attempt: int) -> bool:

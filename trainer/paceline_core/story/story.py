@@ -77,6 +77,12 @@ class Story:
         """Return the ledger's totals."""
         return self.ledger.goodput(self.attempt_count)
 
+    @property
+    def outages(self) -> list[tuple[float, float]]:
+        """Return the beginning and the end of each pause in which the workers have waited for a replacement."""
+        replaced = (each for each in self.costs if each.incident.action == REPLACED)
+        return [(each.since, each.until) for each in replaced if each.since is not None and each.until is not None]
+
     def has_own_steps(self, attempt: int) -> bool:
         """Return False if an attempt counts its steps from its own start, because the script's are unknown."""
         return all(each.origin is not StepOrigin.UNKNOWN for each in self.ledger.starts if each.attempt == attempt)

@@ -16,12 +16,16 @@ from typing import Any
 import pytest
 
 from paceline import cli
+from paceline.cli import report_command
 from paceline.diagnosis.reports import step_history
+from paceline.diagnosis.reports.sources.run_folders import Run
 from paceline.diagnosis.reports.step_history import StepHistory
+from paceline.diagnosis.reports.story import run_story
 from paceline.diagnosis.reports.watch_page import WatchPage
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.http_pages import Html, serve
 from paceline.training.control import status
+from paceline_core.diagnosis import reported
 from paceline_core.diagnosis.attribution import Tally
 from paceline_core.lifecycle.launch import ProcessSettings, Role
 from paceline_core.spec import DistributedTraining, Level
@@ -144,18 +148,19 @@ def test_step_reports_never_block_on_rendering() -> None:
 def test_step_history_is_bounded() -> None:
     history, row = StepHistory(1), reported_step(loss=1.0)
     for number in range(3 * step_history.MAX_PENDING):
-        history.report(0, [row], {f"value-{number}": 1.0})
+        history.report(0, [row], {f"value-{number % 200}": [(number, 1.0)]})
         history.updated(number, Tally())
     assert len(history._pending) + len(history._steps) <= step_history.MAX_PENDING + 10
-    with history.drawn() as drawn:
-        assert len(drawn.reported) == step_history.MAX_REPORTED
+    curves = history.losses().reported
+    assert len(curves) == reported.MAX_NAMES
+    assert sum(map(len, curves.values())) <= reported.MAX_POINTS
     assert history.updates_a_second
 
 
 def test_page_renders_extreme_values(watched: WatchPage, plane) -> None:
     for value in (1.0, 1.7e308, 5e-324, float("inf"), float("nan"), 0.0, -3.0):
         row = reported_step(phases={"forward": 0.1}, loss=value)
-        plane.statistics.report(0, [row], {"best": value, "worst": -value})
+        plane.statistics.report(0, [row], {"best": [(1, 1.0), (2, value)], "worst": [(2, -value)]})
     page = watched.pages["/"]()
     assert isinstance(page, Html)
     assert "best" in page.text
@@ -203,10 +208,10 @@ for epoch in range(1000):
 
 
 @contextmanager
-def a_run(where: Path, mode: str, *arguments: str) -> Iterator[str]:
+def a_run(where: Path, mode: str, *arguments: str, script: str = SCRIPT) -> Iterator[str]:
     """Run a training until the context exits, and yield its watch address."""
     training = manifest(["python", "train.py"], mode, workers=3, checkpoint={"everySeconds": 5})
-    whole = command(write(where, SCRIPT, training), where / "run", *arguments)
+    whole = command(write(where, script, training), where / "run", *arguments)
     with (where / "out").open("w+") as out:
         running = subprocess.Popen(whole, cwd=where, env=environment(), stdout=out, stderr=subprocess.STDOUT)
         try:
@@ -238,7 +243,7 @@ def test_browser_shows_slow_and_lost_workers(tmp_path: Path, mode: str) -> None:
         page.on("console", lambda message: console_messages.append(message.text))
         _wait_for_match(tmp_path / "out", r"(step \d+)")
         page.goto(address)
-        worker = page.locator("tr", has_text="worker-1")
+        worker = page.locator("#Workers-table tr", has_text="worker-1")
         expect(worker).to_have_class("bad", timeout=30_000)
         expect(worker).to_have_class("good", timeout=60_000)
         before = page.locator("dl.tiles").inner_text()
@@ -255,6 +260,65 @@ def test_browser_shows_slow_and_lost_workers(tmp_path: Path, mode: str) -> None:
         assert cli.main(["report", str(tmp_path / "run")]) == 0
         check_rendering(chromium, (tmp_path / "run/report.html").as_uri(), tmp_path / f"report-{mode}")
         chromium.close()
+
+
+ENDING = """
+import os, time, torch, paceline
+model = torch.nn.Linear(4, 1)
+model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
+for _, rows in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.randn(60, 4))), 100_000):
+    optimizer.zero_grad()
+    model(rows).square().mean().backward()
+    time.sleep(0.03)
+    optimizer.step()
+    paceline.report(**{"<b>eval_loss</b>": 1.5})
+    if os.path.exists("fail"):
+        raise paceline.UsageError("it was asked to")
+    if any(paceline.all_gather(os.path.exists("end"))):
+        break
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+@browser.NEEDED
+@pytest.mark.parametrize(("file", "phase"), [("end", "Succeeded"), ("fail", "Failed")])
+def test_browser_follows_an_incident_and_shows_the_end(tmp_path: Path, file: str, phase: str) -> None:
+    from playwright.sync_api import expect, sync_playwright
+
+    run = a_run(tmp_path, "AllReduce", "--kill", "worker-1@4s+4s", script=ENDING)
+    with run as address, sync_playwright() as playwright:
+        chromium = playwright.chromium.launch(executable_path=browser.BROWSER)
+        page = chromium.new_page(viewport={"width": 390, "height": 800}, color_scheme="dark")
+        _wait_for_match(tmp_path / "out", r"(step \d+)")
+        page.goto(address)
+        expect(page.locator("#incident-1 .words").last).to_contain_text(re.compile(r"\d s"), timeout=60_000)
+        assert page.locator("section h2").all_inner_texts()[:3] == ["Workers", "Gradient latency", "What happened"]
+        page.keyboard.press("Tab")
+        assert page.evaluate("document.activeElement.id") == "Workers-table"
+        for cell in ("#Workers-table td:nth-child(2)", "#Workers-table td:nth-child(3)", "#incident-1 .cause"):
+            box = page.locator(cell).first.bounding_box()
+            assert box["x"] + box["width"] <= 390, "it is seen without scrolling sideways"
+        expect(page.locator("#Workers-table td:nth-child(2)").first).to_contain_text("ms")
+        check_rendering(chromium, address, tmp_path / "page")
+
+        page.locator("h1").dblclick(position={"x": 10, "y": 10})
+        expect(page.locator("#paused")).to_be_in_viewport()
+        (tmp_path / file).touch()
+        expect(page.locator(".headline")).to_contain_text(f"{phase} after", timeout=60_000)
+        expect(page.locator("#paused")).to_be_hidden()
+        expect(page.locator("#away")).to_be_hidden()
+        page.screenshot(path=tmp_path / "end.png", full_page=True)
+        chromium.close()
+
+    finished = Run(tmp_path / "run")
+    story = run_story.read(finished.folder, "test", finished.result())
+    assert story.costs[0].seconds > 4
+    assert story.costs[0].incident.time == pytest.approx(story.costs[0].since, abs=2)
+    assert story.goodput.lost["restart"] == pytest.approx(story.lost_seconds, abs=1.5)
+    steps = report_command.facts_of(finished.snapshot(), finished.result(), finished.training(), finished, story).steps
+    assert max(each.wall for each in steps.workers.values()) < steps.seconds - story.costs[0].seconds + 1
+    assert max(each.lag for each in steps.workers.values()) < story.costs[0].seconds / 2
 
 
 def check_rendering(chromium: Any, address: str, pictures: Path) -> None:

@@ -292,8 +292,11 @@ class TrainingStatistics:
             status.health = self._health.warnings
             recent_lags = self.lags.recent.copy()
             all_lags = self.lags.whole.copy()
-            status.goodput = self._time.goodput.status()
-            status.progress = self._progress.progress(time.monotonic())
+            status.progress = progress = self._progress.progress(now := time.monotonic())
+            # The progress includes an outage once one worker has reported its step, but the account waits for all.
+            is_out = self._awaits_replacement and self._knobs.waits_for_all and self.updated
+            outage = max(0.0, now - progress.idle_seconds - self.updated) if progress and is_out else 0.0
+            status.goodput = self._time.goodput.status(outage)
             lag = sum(self.lags.recent.lag.values())
             copies = [self._copy(worker, lag) for worker in ranks[:COPIED_AT_ONCE]]
         for first in ranks[COPIED_AT_ONCE::COPIED_AT_ONCE]:

@@ -230,7 +230,7 @@ class ObservedAttempt:
             replica = f"worker-{ranks[0]}" if ranks else ""
             chronicle.add(Incident(now, self.number, replica, action, result.failure or RANKS_RESTARTED))
         if result.exit_code is not None:
-            chronicle.stop(now)
+            chronicle.stop(now, result.result == "Failed")
         result.goodput = chronicle.events.goodput or result.goodput
 
     def _log_steps(self, reports: Sequence[WorkerReport]) -> None:

@@ -1,6 +1,7 @@
 """Measure the memory of a worker's process, its loaders and its device, in the thread that reports."""
 
 import math
+import resource
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -52,8 +53,15 @@ class MemoryWatch:
         if room is None or "RssAnon" not in own:
             return False
         process = own["RssAnon"] + own.get("VmSwap", 0)
+        limits = {
+            "VmData": resource.getrlimit(resource.RLIMIT_DATA)[0],
+            "VmSize": resource.getrlimit(resource.RLIMIT_AS)[0],
+        }
+        own_room = min(
+            [room, *(max(0, limit - own[name]) for name, limit in limits.items() if limit != resource.RLIM_INFINITY)]
+        )
         self._scan(loaders, room, now)
-        self._trends["process"].add(MemoryReading(now, self._steps, process, room))
+        self._trends["process"].add(MemoryReading(now, self._steps, process, own_room))
         self._trends["loaders"].add(MemoryReading(now, self._steps, self._loaders, room))
         peak, device_room = devices.memory_peak_and_room(self._device)
         if peak:

@@ -176,7 +176,8 @@ def slowest_lines(seconds: Mapping[tuple[str, int, str], float]) -> tuple[tuple[
     """Return the locations that took longest and their seconds, given the seconds by file, line and function."""
     slowest = []
     for (file, line, function), spent in sorted(seconds.items(), key=lambda item: -item[1])[:MAX_SLOW_LINES]:
-        location = f"{os.path.basename(file)[-80:]}:{line}" + ("" if function == "<module>" else f" in {function}")
+        name = "/".join(file.split(os.sep)[-2:]) if file.endswith("__init__.py") else os.path.basename(file)
+        location = f"{name[-80:]}:{line}" + ("" if function == "<module>" else f" in {function}")
         if spent >= SLOW_LINE_SECONDS:
             # A file's name may hold lone surrogates, which JSON cannot.
             slowest.append((location.encode(errors="replace").decode()[:LOCATION_LENGTH], round(spent, 2)))

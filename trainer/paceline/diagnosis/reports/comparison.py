@@ -189,7 +189,7 @@ def differences(runs: Sequence[ComparedRun], rows: Sequence[tuple[str, ...]], no
     rows = [*_measured_differences(runs), *rows]
     if not rows:
         return Section(title, "Nothing that is recorded.", note=note)
-    return Section(title, head=("field", *(run.label for run in runs)), rows=rows, note=note)
+    return Section(title, head=("field", *(run.label for run in runs)), rows=rows, note=note, style="stacked")
 
 
 def _curves(

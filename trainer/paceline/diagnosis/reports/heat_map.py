@@ -11,10 +11,10 @@ from paceline.diagnosis.reports.sections import MAX_ROWS, Facts, Section
 # A cell gets one more shade at each of these multiples of the usual time.
 SHADES = (1.1, 1.25, 1.5, 2.0, 3.0)
 TEXT = (
-    "Each worker's own work per step, without its waiting, compared with the usual time of the faster workers. A dark "
-    "row is a slow worker, a dark column a slowdown of all, and scattered cells are uneven batches or pauses."
+    "Each worker's own work per step, without its waiting, compared with the usual time of the faster workers. A red "
+    "row is a slow worker, a red column a slowdown of all, and scattered cells are uneven batches or pauses."
 )
-ALONE = "The work per step, compared with its usual time. Dark cells are slow steps."
+ALONE = "The work per step, compared with its usual time. Red cells are slow steps."
 
 
 def section(facts: Facts) -> Section | None:

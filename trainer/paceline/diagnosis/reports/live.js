@@ -3,6 +3,7 @@ const REFRESH_SECONDS = 2;
 const TIMEOUT_SECONDS = 15; // Request timeout; a page with thousands of workers takes several seconds.
 const HOVER_SECONDS = 30; // Hovering pauses refreshes only this long, because the pointer may rest for hours.
 let chosen = null; // The URL of the selected log.
+let hasEnded = false;
 let moved = 0; // When the pointer last moved.
 
 async function text(address) {
@@ -23,20 +24,29 @@ function show(page) {
   if (focused) document.getElementById(focused)?.focus({preventScroll: true});
 }
 
-async function refresh() {
+const parsed = (html) => new DOMParser().parseFromString(html, "text/html");
+
+async function refresh(isPaused = false) {
   const away = document.getElementById("away");
   try {
+    const last = await text("ended"); // It is empty while the training runs.
+    if (last) {
+      show(parsed(last));
+      hasEnded = away.hidden = document.getElementById("paused").hidden = true;
+      return;
+    }
+    away.hidden = true;
+    if (isPaused) return;
     const requested = chosen;
-    const page = new DOMParser().parseFromString(await text(""), "text/html");
+    const page = parsed(await text(""));
     const logView = page.getElementById("log");
     if (logView && requested !== null) {
-      logView.textContent = await text(requested);
+      logView.textContent = (await text(requested)) || "This log is still empty.";
       logView.hidden = false;
       page.querySelector(`a.log[href="${requested}"]`)?.setAttribute("aria-current", "true");
     }
     if (requested !== chosen) return; // Another log was selected meanwhile and is being fetched.
     show(page);
-    away.hidden = true;
   } catch {
     away.hidden = false;
   }
@@ -48,8 +58,9 @@ function isBeingRead() {
 }
 
 async function follow() {
-  if (!document.hidden && !isBeingRead()) await refresh();
-  setTimeout(follow, 1000 * REFRESH_SECONDS);
+  document.getElementById("paused").hidden = getSelection().isCollapsed;
+  await refresh(document.hidden || isBeingRead());
+  if (!hasEnded) setTimeout(follow, 1000 * REFRESH_SECONDS);
 }
 
 document.addEventListener("pointermove", () => {

@@ -45,6 +45,7 @@ def page(
     goodput = story.goodput if story and story.ledger.starts else status.goodput
     has_history = story is not None and (story.attempt_count > 1 or bool(story.costs or story.other_restarts))
     facts = Facts(strategy, status, goodput, steps, losses, is_now=True, code=code, is_observed=spec is None)
+    leading = sections.leading(facts)
     return rendering.render(
         rendering.LIVE,
         name=program or status.training,
@@ -55,7 +56,8 @@ def page(
         headline=[formatting.sentence(text) for text in (*_headline(status, drawn.quiet_seconds), notice) if text],
         tiles=list(_tiles(status, goodput)),
         story=story_section.section(story, has_all_steps=True, is_live=True) if story and has_history else None,
-        sections=[section for section in _sections(facts) if section is not None],
+        sections=[*leading, *filter(None, _sections(facts))],
+        lead=len(leading),
         logs=logs,
         is_observed=facts.is_observed,
         bins=formatting.duration(steps.curves.width),
@@ -74,14 +76,11 @@ def _sections(facts: Facts) -> Iterator[Section | None]:
         yield sections.phases(facts)
         yield code_sections.costly_lines(facts)
         yield code_sections.flame_graphs(facts)
-        if sections.has_curves(facts, "latency"):
-            yield sections.latency(facts)
         if facts.mode.knobs.rejects_late:
             if sections.has_curves(facts, "staleness"):
                 curves, cut = sections.over_time(facts, "staleness", "By worker, over time")
                 yield Section("Staleness", "A gradient's age, in updates.", [curves], note=cut)
             yield sections.rejections(facts)
-    yield sections.workers(facts)
     yield sections.time_spent(facts.goodput, "Available after the first update.")
 
 

@@ -11,13 +11,18 @@ from markupsafe import Markup
 from paceline_core.reporting import palette
 
 REPORT = "report.html"
+ENDED = "page.html"
 LIVE = "live.html"
 COMPARISON = "comparison.html"
 
 
-def render(page: str, /, **values: Any) -> str:
-    """Render the template `page`, escaping the values."""
-    return _templates().get_template(page).render(style=_text("style.css"), script=_text("live.js"), **values)
+def render(page: str, /, lead: int = 0, story: object = None, **values: Any) -> str:
+    """Render the template `page`, escaping the values. The story follows the first `lead` sections."""
+    return (
+        _templates()
+        .get_template(page)
+        .render(style=_text("style.css"), script=_text("live.js"), lead=lead, story=story, **values)
+    )
 
 
 @cache

@@ -43,7 +43,7 @@ class Section:
     head: Sequence[str] = ()
     rows: Sequence[Sequence[str]] = ()
     note: str = ""
-    tones: Sequence[str] = ()  # One per row; it sets the colour of the row's second cell.
+    tones: Sequence[str] = ()  # One per row; it sets the colour of the row's first cell.
     style: str = ""  # A CSS class.
 
 
@@ -298,9 +298,10 @@ def staleness(facts: Facts) -> Section | None:
 def strategies(facts: Facts) -> Section | None:
     """Return the estimated throughput of other strategies.
 
-    Return None unless Paceline runs the job, updates wait for all workers and there are enough steps to estimate from.
+    Return None unless the script calls paceline.distribute(), updates wait for all workers and there are enough steps.
     """
-    times = advice.step_times(facts.steps.latest) if facts.waits_for_all and not facts.is_observed else None
+    can_switch = not (facts.is_observed or (facts.status and facts.status.native))
+    times = advice.step_times(facts.steps.latest) if facts.waits_for_all and can_switch else None
     if times is None or len(times.own) < 2:
         return None
     estimates = advice.compared(times, facts.strategy, facts.mode.knobs)
@@ -339,7 +340,9 @@ def workers(facts: Facts) -> Section:
         return Section("Workers", "The training never reported its status.")
     shown, rest = selection(facts.status.workers, by_lag=False, rows=MAX_ROWS)
     columns = {  # Whether each one applies to this run.
-        **dict.fromkeys(("worker", "state", "step"), True),
+        "worker": True,
+        "gradient latency": not (facts.is_alone and facts.mode.ring),
+        **dict.fromkeys(("step time", "state", "step"), True),
         "loss": bool(formatting.losses(shown)),
         **dict.fromkeys(("lag", "last"), not facts.is_alone),
         **dict.fromkeys(("applied", "rejected"), facts.can_reject),
@@ -348,6 +351,8 @@ def workers(facts: Facts) -> Section:
     rows = [
         (
             w.name,
+            formatting.duration(w.latency_seconds),
+            formatting.duration(w.step_seconds),
             w.shown_state,
             f"{w.step}/{w.total_steps}" if w.total_steps else str(w.step),
             formatting.losses([w]),
@@ -360,7 +365,7 @@ def workers(facts: Facts) -> Section:
         for w in shown
     ]
     when = "most recent rounds" if facts.is_now else "end of the run only"
-    note = "" if facts.is_alone else f"Last: rounds in which the worker arrived last. Lag and note cover the {when}."
+    note = f"The figures cover the {when}." + " Last: rounds in which the worker arrived last." * (not facts.is_alone)
     note += f" The worst {len(shown)} are shown, {formatting.rest(rest)}." if rest else ""
     text = "Current status." if facts.is_now else "Final status."
     return Section(
@@ -371,6 +376,12 @@ def workers(facts: Facts) -> Section:
         note=note,
         tones=[TONES.get(w.shown_state, "plain") for w in shown],
     )
+
+
+def leading(facts: Facts) -> list[Section]:
+    """Return the sections that follow the summary: the table of workers, and their gradient latency."""
+    chart = latency(facts) if has_curves(facts, "latency") else None
+    return [workers(facts), *filter(None, [chart])]
 
 
 def has_curves(facts: Facts, metric: str) -> bool:

@@ -2,7 +2,7 @@
 
 import csv
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count, takewhile
@@ -31,6 +31,7 @@ MAX_COUNT = 10**9
 HEAT_MAP_BINS = 80
 LAST_STEPS = 1000  # Recent steps to keep per worker.
 Row = Mapping[str, str]
+Outages = Sequence[tuple[float, float]]  # As Unix times.
 
 
 @dataclass
@@ -49,7 +50,7 @@ class WorkerSteps:
 class StepCurves:
     """The aggregated steps of one run. `curves` is keyed by (metric, worker), for latency, lag and staleness."""
 
-    def __init__(self, world_size: int | None, rounds: bool) -> None:
+    def __init__(self, world_size: int | None, rounds: bool, outages: Outages = ()) -> None:
         world_size = world_size or MAX_UNKNOWN
         self.workers: dict[int, WorkerSteps] = {}
         self.curves = Curves(max(MIN_BINS, min(MAX_BINS, MAX_POINTS // max(1, world_size))))
@@ -64,6 +65,7 @@ class StepCurves:
         self.unreadable = 0  # Number of invalid lines.
         self.latest = defaultdict[int, deque[tuple[float, float]]](lambda: deque(maxlen=LAST_STEPS))  # by worker
         self._reasons: set[str] = set()
+        self._outages = outages
         self._world_size = world_size
         self._has_rounds = rounds and world_size > 1
         self._waits: dict[int, dict[int, float]] = {}  # step -> worker -> seconds
@@ -88,21 +90,23 @@ class StepCurves:
         if worker not in self.workers:
             self.workers[worker] = WorkerSteps()
         totals = self.workers[worker]
+        totals.staleness[staleness, not reason] += 1
+        if reason:
+            totals.rejected[reason] += 1
+        self.losses.add(worker, step, losses, rates)
+        if (plotted := for_axis(losses.get(1))) is not None:
+            self.loss_over_time.add("loss", time, plotted)
+        if totals.steps and any(min(at, until) - max(at - wall, since) > wall / 2 for since, until in self._outages):
+            return  # Its time is an incident's.
         totals.steps = totals.steps + 1
         totals.wall = totals.wall + wall
         totals.latency = totals.latency + latency
         totals.phases.update(phases)
         if worker <= advice.MAX_WORKERS:
             self.latest[worker].append(advice.split(wall, phases))
-        totals.staleness[staleness, not reason] += 1
-        if reason:
-            totals.rejected[reason] += 1
         self.curves.add(("latency", worker), time, latency)
         self.curves.add(("staleness", worker), time, staleness)
         self.add_own(worker, step, own_seconds(phases))
-        self.losses.add(worker, step, losses, rates)
-        if (plotted := for_axis(losses.get(1))) is not None:
-            self.loss_over_time.add("loss", time, plotted)
         if self._has_rounds:
             self._wait(step, worker, sum(phases[p] for p in WAITING), wall, time)
 
@@ -138,12 +142,13 @@ def _optimizers(row: Row) -> tuple[dict[int, float], dict[int, float]]:
     return losses, rates
 
 
-def read(folder: Path, world_size: int | None, rounds: bool) -> StepCurves:
+def read(folder: Path, world_size: int | None, rounds: bool, outages: Outages = ()) -> StepCurves:
     """Read a run's steps, which are empty if the file is missing. Raises SpecError if it is not a regular file.
 
-    `world_size` is None if it is unknown. `rounds` means that the workers advance in lockstep.
+    `world_size` is None if it is unknown. `rounds` means that the workers advance in lockstep. The times of
+    steps during the `outages` are left out.
     """
-    steps = StepCurves(world_size, rounds)
+    steps = StepCurves(world_size, rounds, outages)
     for row in rows(folder):
         try:
             steps.add(row)

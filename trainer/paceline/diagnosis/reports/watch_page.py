@@ -3,6 +3,7 @@
 import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,11 @@ from msgspec.structs import replace
 
 from paceline.base.files import bounded_reading
 from paceline.base.terminal.text import printable_lines
-from paceline.diagnosis.reports import loss_curves, status_answer, steps_csv
+from paceline.diagnosis.reports import last_page, loss_curves, status_answer, steps_csv
 from paceline.diagnosis.reports.code_profile import CodeProfile
 from paceline.diagnosis.reports.loss_curves import LossCurves
 from paceline.diagnosis.reports.step_history import StepHistory
-from paceline.diagnosis.reports.story import published_events
+from paceline.diagnosis.reports.story import published_events, run_story
 from paceline.diagnosis.reports.story.timeline_recorder import TimelineRecorder
 from paceline.diagnosis.telemetry.http_pages import Html, Page
 from paceline_core.errors import SpecError
@@ -70,7 +71,12 @@ class WatchPage:
         return {"/": partial(self._page, logs=False), **private}
 
     def log(self, path: str) -> bytes | None:
-        """Return the tail of a process's log, or None if `path` does not name one."""
+        """Return the tail of a process's log, the answer to `last_page.PATH`, or None for any other path."""
+        if path in (f"/{last_page.PATH}", f"{self._private}{last_page.PATH}"):
+            if self._folder is not None and self._private and path.startswith(self._private):
+                with suppress(OSError):
+                    (self._folder / last_page.WATCHED).touch(0o600)
+            return b""
         name = path.removeprefix(f"{self._private}log/")
         if not self._private or self._folder is None or name == path or name not in self._logs:
             return None
@@ -112,7 +118,10 @@ class WatchPage:
             return None
         own = [self._timeline.timeline(status.has_own_steps)] if self._timeline else []
         # The processes of a local run do not know their attempt's number.
-        return tell(status.training, events, [replace(each, attempt=events.attempts[-1].number) for each in own])
+        timelines = [replace(each, attempt=events.attempts[-1].number) for each in own]
+        with suppress(SpecError):
+            timelines += run_story.archived_timelines(self._folder, events) if self._folder else ()
+        return tell(status.training, events, timelines)
 
     def _read_losses(self, story: Story | None) -> LossCurves:
         """Return the losses that the run folder had before this process started."""

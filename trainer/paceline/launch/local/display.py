@@ -280,6 +280,7 @@ def summary(result: Result) -> list[str]:
         lines.append(began)
     learning = ", ".join(map(" ".join, formatting.learning(result.workers)))
     losses = highlights.of_losses(result.evidence.losses) if result.evidence else ""
+    losses = f"in the last attempt: {losses}" if losses and result.full_restarts else losses
     if learning or losses:
         lines.append("; ".join(filter(None, (learning and f"last {learning}", losses))))
     lines += [f"{name} {formatting.figure(value)}" for name, value in result.reported.items() if name != "loss"]

@@ -37,6 +37,7 @@ class PlannedKills:
     def __init__(self, planned: Sequence[PlannedKill]) -> None:
         self._planned = sorted(planned, key=lambda kill: kill.after)
         self._began: float | None = None
+        self.delays: dict[str, float] = {}  # Of each killed replica's replacement.
         self._back: dict[str, float] = {}  # name -> earliest time to start its replacement
 
     def updated(self) -> None:
@@ -55,6 +56,7 @@ class PlannedKills:
         due = [kill for kill in self._planned if now >= self._began + kill.after]
         self._planned = self._planned[len(due) :]
         self._back |= {kill.replica: now + kill.away for kill in due}
+        self.delays |= {kill.replica: kill.away for kill in due}
         return [kill.replica for kill in due]
 
     def share_delay(self, replica: str, other: str) -> None:

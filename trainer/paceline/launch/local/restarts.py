@@ -126,7 +126,8 @@ class RunHistory:
         if not end.is_worker:  # Its successor counts from zero.
             self._shortfalls = self.shortfalls(status or {})
         count = self._record(verdict, Restart(end.replica, end.text, True, None, self.seconds()))
-        self.events.add(end.replica, REPLACED, f"{end.replica}: {end.text}", end.traceback, verdict.counts)
+        ago = self.kills.delays.pop(end.replica, 0.0)
+        self.events.add(end.replica, REPLACED, f"{end.replica}: {end.text}", end.traceback, verdict.counts, ago)
         others = "continue" if self._spec.knobs.continues_without_worker or not end.is_worker else "wait for it"
         return f"{end.replica}: {end.text}. It is replaced ({count}); the others {others}"
 

@@ -51,11 +51,13 @@ class RunEvents:
         """Note when the failure that ends the current attempt was noticed. `noticed` is from time.monotonic."""
         self._noticed = self._clock_offset + noticed
 
-    def add(self, replica: str, action: str, message: str, traceback: str = "", counted: bool = True) -> None:
-        """Record an incident with the end of its replica's log. Call this before the attempt's files are archived."""
+    def add(
+        self, replica: str, action: str, message: str, traceback: str = "", counted: bool = True, ago: float = 0.0
+    ) -> None:
+        """Record an incident of `ago` seconds ago with the end of its replica's log, before that is archived."""
         attempt = self._chronicle.attempt
         incident = Incident(
-            time=time.time(),
+            time=time.time() - ago,
             attempt=attempt,
             replica=replica,
             action=action,
@@ -73,10 +75,10 @@ class RunEvents:
                 self._chronicle.begin_attempt(attempt + 1, incident.time)
         self.save()
 
-    def stop(self) -> GoodputStatus | None:
+    def stop(self, has_failed: bool) -> GoodputStatus | None:
         """Close the ledger at the end of the run, and return its totals, or None if no step was measured."""
         with self._lock:
-            self._chronicle.stop(self._now())
+            self._chronicle.stop(self._now(), has_failed)
         self.save()
         return self._chronicle.events.goodput
 

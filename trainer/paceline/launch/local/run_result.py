@@ -94,7 +94,7 @@ class ResultWriter:
             exit_code=EXIT[result],
             topology=str(request.training.spec.topology),
             strategy=request.training.spec.mode,
-            goodput=history.events.stop() or status.goodput,
+            goodput=history.events.stop(result == "Failed") or status.goodput,
             weights_sha256=weights,
             warnings=tuple(history.warnings.messages()),
             evidence=self._evidence(),

@@ -35,6 +35,7 @@ def current(plane: ControlPlane, stall: StallStatus | None = None, explanation: 
     status.finished = finished
     status.servers_end = situation.servers_end
     status.native = plane.unmodified
+    status.advice = None if plane.unmodified else status.advice  # Other strategies need paceline.distribute().
     status.gpu_unused = plane.gpu_unused
     status.launcher_warning = plane.launcher_warning
     status.uptime_seconds = time.monotonic() - plane.started

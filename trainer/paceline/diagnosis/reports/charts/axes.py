@@ -44,7 +44,7 @@ def steps(first: float, last: float) -> Scale:
 
 def durations(high: float, ticks: int = 5, exact: bool = False) -> Scale:
     """Return a linear axis of seconds, labelled in a suitable unit. If `exact` is True, it ends at `high`."""
-    size, unit = next((u for u in reversed(TIME_UNITS) if high >= u[0]), TIME_UNITS[0])
+    size, unit = next((u for u in reversed(TIME_UNITS) if high >= u[0] * (ticks if u[0] > 1 else 1)), TIME_UNITS[0])
     scale = linear(high / size, ticks=ticks)
     top = high if exact and high > 0 else scale.high * size
     marks = tuple((value * size, f"{text} {unit}" if value else "0") for value, text in scale.ticks)

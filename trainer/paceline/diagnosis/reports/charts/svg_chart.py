@@ -4,6 +4,7 @@ Horizontal positions are percentages, so that a chart fits any screen without sc
 pixels. Labels go in the margins that the stylesheet reserves for each kind of chart.
 """
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -247,7 +248,12 @@ class _Frame:
             labels = [t for c in curves if (t := _tooltip(c, begin, begin + seconds, formatter))]
             if labels:
                 x = self.x(begin)
-                title = "\n".join([f"{_at(begin)} to {_at(begin + seconds)} {self.unit}", *labels])
+                ends = (
+                    (math.ceil(begin), math.floor(begin + seconds))
+                    if self.unit == "steps"
+                    else (begin, begin + seconds)
+                )
+                title = "\n".join([f"{' to '.join(dict.fromkeys(map(_at, sorted(ends))))} {self.unit}", *labels])
                 yield _rect(x, TOP, self.x(begin + seconds) - x, HEIGHT - TOP - BOTTOM, "stop", title)
 
     def _points(self, points: Iterable[tuple[float, float]]) -> str:

@@ -53,6 +53,11 @@ def read(folder: Path, name: str, result: Result) -> Story:
     return story.tell(name, events, timelines)
 
 
+def archived_timelines(folder: Path, events: Events) -> list[Timeline]:
+    """Return the timelines of a local run's earlier attempts. Raises SpecError."""
+    return [each for each in _timelines(folder, events, Result()) if each.attempt < events.attempts[-1].number]
+
+
 def stored_events(folder: Path) -> Events | None:
     """Return the events in a run folder, or None if it has none. Raises SpecError."""
     return decoded(folder, EVENTS, Events)
