@@ -70,7 +70,7 @@ def test_deleted_trainings_are_listed_compared_and_repeated(
         assert first["loss"] > second["loss"] > 0
         new_user.paceline(f"report {storage}/{ids[0]} {storage}/{ids[1]} -o both.html")
         differences = (new_user.folder / "both.html").read_text().split("<section")[1]
-        assert re.findall("<td>(.*?)</td>", differences)[1:] == [
+        assert re.findall("<td[^>]*>(.*?)</td>", differences)[-2:] == [
             f"python train.py --lr {rate}" for rate in ("0.01", "0.03")
         ]
 

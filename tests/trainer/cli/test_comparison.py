@@ -45,7 +45,7 @@ def test_resumed_run_has_no_time_to_loss(tmp_path: Path) -> None:
         a_run_of(tmp_path / "b", 0.1, 0.02, resumed_from="a/checkpoints/x"),
     )
     assert cli.main(["report", rest, whole]) == 0
-    assert "time to a loss of 0.02 5.0 s accuracy" in Reader(Path(rest, "comparison.html").read_text()).words
+    assert "time to a loss of 0.02 5.0 s goodput" in Reader(Path(rest, "comparison.html").read_text()).words
 
 
 def test_identical_weights_are_reported(tmp_path: Path) -> None:
@@ -66,7 +66,8 @@ def test_diverged_run_shows_a_non_finite_final_loss(tmp_path: Path) -> None:
     Path(bad, "status.json").write_text(json.dumps(a_status(workers)))
     assert cli.main(["report", good, bad]) == 0
     words = Reader(Path(good, "comparison.html").read_text()).words
-    assert "final loss 0.01 not finite time to a loss of 0.01 10.0 s accuracy 0.99 0 perplexity not finite" in words
+    assert "accuracy 0.99 0 perplexity not finite final loss 0.01 not finite" in words
+    assert "time to a loss of 0.01 10.0 s goodput" in words
 
 
 def test_run_without_steps_can_be_compared(tmp_path: Path) -> None:

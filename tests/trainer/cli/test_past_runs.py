@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import re
 import shutil
 import subprocess
 from copy import deepcopy
@@ -120,7 +121,7 @@ def test_runs_are_listed_newest_first_and_a_damaged_one_hides_no_other(tmp_path,
     assert "<title>test aaaaaaaa and test bbbbbbbb" in page
     first_section = page.split("<section")[1]
     assert (first_section.count("<tr"), "What differs" in first_section) == (2, True)
-    assert "<td>python train.py --lr 0.1</td><td>python train.py --lr 0.2</td>" in first_section
+    assert re.findall("<td[^>]*>(.*?)</td>", first_section)[1:] == [f"python train.py --lr 0.{n}" for n in (1, 2)]
     assert "no run in that storage has this ID" in paceline("describe", runs / "dddddddd", code=2)
     assert "there is no such folder" in paceline("list", tmp_path / "nowhere", code=2)
 

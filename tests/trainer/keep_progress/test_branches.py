@@ -59,7 +59,7 @@ class Experiments:
 @pytest.fixture(scope="module")
 def trainer(tmp_path_factory):
     experiments = Experiments(tmp_path_factory.mktemp("trainer"), TRAINER)
-    experiments.run("first", "--max_steps 14")
+    experiments.run("first", "--max_steps 16")
     return experiments
 
 
@@ -78,19 +78,19 @@ def test_trainer_branch_has_its_own_schedule_and_changes_no_earlier_file(trainer
     assert rates == pytest.approx({step: 0.01 if step <= 8 else 0.002 * (21 - step) / 20 for step in range(1, 21)})
     assert trainer.files("first") == before
     assert "branching from runs/first at step 8" in output
-    assert "--max_steps: 20 instead of 14" in output
+    assert "--max_steps: 20 instead of 16" in output
     described = trainer.paceline("describe", "runs/lower")
     assert "Branched from runs/first at step 8. --" in described
-    assert "--max_steps: 20 instead of 14" in described
+    assert "--max_steps: 20 instead of 16" in described
 
-    for name, steps in (("first", [4, 8, 12, 14]), ("lower", [10, 15, 20])):
+    for name, steps in (("first", [4, 8, 12, 16]), ("lower", [10, 15, 20])):
         own = trainer.history(name, "eval_loss")
         assert trainer.reported(name)["eval_loss"] == [[step, own[step]] for step in steps]
     trainer.paceline("report", "runs/first", "runs/lower", "-o", "both.html")
     page = (trainer.folder / "both.html").read_text()
     assert "The final eval_loss is" in page
     assert "eval_loss, by step" in page
-    assert "<td>highest learning rate (measured)</td><td>0.01</td><td>0.0012</td>" in page
+    assert re.findall("<td[^>]*>(.*?)</td>", page)[:3] == ["highest learning rate (measured)", "0.01", "0.0012"]
 
 
 def test_trainer_branch_with_more_steps_equals_a_longer_run(trainer):
@@ -109,9 +109,9 @@ def test_trainer_branch_with_another_batch_size_begins_the_next_epoch(trainer):
 @pytest.mark.parametrize(
     ("arguments", "step", "output", "message"),
     [
-        ("--max_steps 20", "@7", None, "it has checkpoints only at the steps 4, 8, 12, 14"),
+        ("--max_steps 20", "@7", None, "it has checkpoints only at the steps 4, 8, 12, 16"),
         ("--max_steps 20", "", "first", "which has that run's checkpoints; give it another output folder"),
-        ("--max_steps 14", "", None, "at step 14, this training would end there; give it more steps or epochs"),
+        ("--max_steps 16", "", None, "at step 16, this training would end there; give it more steps or epochs"),
     ],
     ids=["no such step", "same folder", "no step left"],
 )

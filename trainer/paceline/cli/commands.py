@@ -193,7 +193,7 @@ def _add_views(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "--output",
         type=Path,
         metavar="FILE",
-        help="output file (default: report.html or comparison.html in the first run's folder, or in its latest attempt's)",
+        help="output file (default: report.html or comparison.html beside the first run's results)",
     )
     cluster_options.add_volume_user(report)
     report.set_defaults(command=_report)

@@ -56,7 +56,7 @@ def test_missing_steps_file_reads_as_empty(tmp_path: Path) -> None:
         (axes.linear(7), ["0", "2", "4", "6", "8"]),
         (axes.linear(1000, "{:,.0f}".format), ["0", "200", "400", "600", "800", "1,000"]),
         (axes.durations(0.0421), ["0", "10 ms", "20 ms", "30 ms", "40 ms", "50 ms"]),
-        (axes.durations(90, exact=True), ["0", "0.5 min", "1 min", "1.5 min"]),
+        (axes.durations(90, exact=True), ["0", "20 s", "40 s", "60 s", "80 s"]),
         (axes.durations(0), ["0", "0.2 µs", "0.4 µs", "0.6 µs", "0.8 µs", "1 µs"]),
         (axes.values(0.0002, 5), ["1e-4", "0.001", "0.01", "0.1", "1", "10"]),
         (axes.values(0.5, 2), ["0", "0.5", "1", "1.5", "2"]),
