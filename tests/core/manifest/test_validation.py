@@ -276,9 +276,27 @@ def test_all_errors_in_a_manifest_are_reported() -> None:
     ]
 
 
-def test_follow_on_errors_are_not_reported() -> None:
-    one_thing = {"parameterServer": {"strategy": "Async", "asynchronous": {}}}
-    assert len(problems(manifest(**one_thing))) == 1
+WORKERS = manifest()["spec"]["workers"]
+CHECKPOINT = {"to": "/data", "everySteps": 10}
+
+
+@pytest.mark.parametrize(
+    ("field", "changes"),
+    [
+        ("parameterServer.strategy", {"parameterServer": {"strategy": "Async", "asynchronous": {}}}),
+        ("workers.launcher", {"topology": None, "workers": WORKERS | {"launcher": "command"}}),
+        ("workers.launcher", {"checkpoint": CHECKPOINT, "workers": WORKERS | {"launcher": "paceline"}}),
+        ("workers.minReplicas", {"workers": WORKERS | {"minReplicas": "one", "onLoss": "Continue"}}),
+        ("checkpoint.everySteps", {"checkpoint": CHECKPOINT | {"everySteps": "1k"}}),
+        ("checkpoint.everySeconds", {"checkpoint": {"to": "/data", "everySeconds": "10m"}}),
+        ("gang.scheduler", {"gang": {"scheduler": "volcano", "queue": "team"}}),
+        ("runPolicy.keepProgress", {"topology": "AllReduce", "runPolicy": {"keepProgress": "ture", "extraSaveSeconds": 60}}),
+    ],
+)  # fmt: skip
+def test_one_wrong_value_gets_one_error(field: str, changes: dict[str, Any]) -> None:
+    document = manifest(**changes)
+    document["spec"] = {name: value for name, value in document["spec"].items() if value is not None}
+    assert [problem.field for problem in problems(document)] == [f"spec.{field}"]
 
 
 def test_validation_does_not_mutate_the_manifest() -> None:

@@ -242,8 +242,12 @@ def _validate(options: argparse.Namespace) -> int:
             trainings = manifest.every(text, file)
             if not options.local:
                 manifest.check_for_cluster(text, file)
+                for warning in manifest.warnings(text, file):
+                    standard_streams.say(printable(f"warning: {warning}", LONGEST))
             for training in trainings:
                 print(printable(f"{file}: {training.metadata.name} is valid", LONGEST))
+            if others := manifest.other_objects(text, file):
+                print(printable(f"{file}: not checked: {', '.join(others)}", LONGEST))
         except SpecError as error:
             problems += error.problems
     if problems:
@@ -328,7 +332,13 @@ def _check_resume(options: argparse.Namespace) -> int:
 def _manifest_text(options: argparse.Namespace) -> str:
     """Return the manifest that the options name, or generate one for their script. Call it once: it may be a pipe."""
     script = script_options.script_of(options)
-    return manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
+    text = manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
+    if others := manifest.other_objects(
+        text, options.file
+    ):  # The run's copy must not hold them, as one may be a Secret.
+        text = scripts.to_yaml(manifest.document(text, options.file))
+        standard_streams.say(printable(f"{options.file}: ignored in a local run: {', '.join(others)}", LONGEST))
+    return text
 
 
 def _with_options(text: str, options: argparse.Namespace) -> str:

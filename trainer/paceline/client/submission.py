@@ -46,6 +46,7 @@ class Submission:
     is_generated: bool = False  # Paceline has written the manifest, and not the user.
     repeated: Submitted | None = None  # The facts of a run that this repeats. Its code is used unless `code` is set.
     discard_results: bool = False
+    file_warnings: tuple[str, ...] = ()  # About the file that holds the manifest.
 
     @classmethod
     def of_script(cls, script: Script, code: str | Path | None = None, exclude: Sequence[str] = ()) -> Self:
@@ -90,16 +91,19 @@ class Submission:
         """Return the submission for a manifest.
 
         Args:
-            file: A YAML file with one DistributedTraining.
+            file: A YAML file with one DistributedTraining. Its other objects are not created.
             code: The folder to send, which becomes the workers' working directory. By default nothing is sent.
             exclude: Patterns, as in .gitignore, of files to leave out.
         """
-        document = manifest.document(manifest.text(Path(file)), Path(file))
-        if code is None:
-            return cls(document)
-        files = CodeFiles.of(Path(code), exclude)
-        _check_script(pod_settings.trainer_of(document), files)
-        return cls(document, files)
+        path = Path(file)
+        text = manifest.text(path)
+        document = manifest.document(text, path)
+        warnings = manifest.warnings(text, path)
+        if others := ", ".join(manifest.other_objects(text, path)):
+            warnings.append(f"{path}: only the training is submitted; use kubectl to create {others}")
+        if files := None if code is None else CodeFiles.of(Path(code), exclude):
+            _check_script(pod_settings.trainer_of(document), files)
+        return cls(document, files, file_warnings=tuple(warnings))
 
     @property
     def name(self) -> str:
@@ -224,7 +228,7 @@ class Submission:
         reserved = {*(resources.get("limits") or ()), *(resources.get("requests") or ())}
         if scripts.GPU in reserved and not reserved & {"cpu", "memory"}:
             texts.append("the workers reserve no CPU or memory, so they are evicted first; add --cpus and --memory")
-        return [f"warning: {text}" for text in texts]
+        return [f"warning: {text}" for text in (*self.file_warnings, *texts)]
 
 
 def _add_storage(

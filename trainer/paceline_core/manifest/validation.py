@@ -17,10 +17,13 @@ from paceline_core.spec import DistributedTraining
 Path = tuple[str | int, ...]
 Error = dict[str, Any]  # One error of a pydantic ValidationError.
 ROUNDS = 3  # Passes of validating and patching invalid values.
-READ = ("strategy", "replicas", "processesPerReplica", "containers", "name")  # Fields that cross-field rules read.
+# Fields that cross-field rules read.
+READ = {"strategy", "launcher", "replicas", "minReplicas", "processesPerReplica", "containers", "name"}
+READ |= {"everySteps", "everySeconds", "keepProgress", "scheduler"}
 RIGHT: dict[str, Any] = {  # Valid placeholders that replace invalid values, so that the rest can be validated.
     "command": ["x"],
     "args": [],
+    "launcher": "Command",  # It needs no topology.
     "template": {"spec": {"containers": [{"name": TRAINER_CONTAINER, "command": ["x"]}]}},
 }
 SHOWN = 60  # The most characters shown of an invalid value.
@@ -146,6 +149,8 @@ def _problem(path: Path, error: Error) -> Problem:
     hidden = "env" in path and path[-1] != "name"  # Values of environment variables may be secrets.
     shown = "its value" if hidden else _shown(error["input"])
     words = problem_words.instead(error, sorted(_names(path)), hidden)
+    if path == ("kind",) and error["input"] == "PyTorchJob":
+        words += "; the table in docs/command.md#from-a-pytorchjob translates the fields"
     return Problem(path, f"{shown} is not allowed: write {words}")
 
 

@@ -1,5 +1,6 @@
 """Read YAML manifests, keeping line numbers for error messages."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,9 @@ from paceline_core.spec import KIND, DistributedTraining
 
 MAX_BYTES = MIB  # File size limit. Kubernetes accepts little more than this.
 Lines = dict[tuple[str | int, ...], int]  # The 1-based line number of each field path.
+Document = tuple[yaml.Node, dict[str, Any]]
+# A `fieldPath` to the pod index of Kubeflow, Kubernetes' own controllers, JobSet or Volcano.
+FOREIGN_INDEX = re.compile(r"metadata\.\w+\['([\w.]*(?:kubeflow\.org|kubernetes\.io|k8s\.io|volcano\.sh)/\S*index)'\]")
 
 
 def read(path: Path) -> DistributedTraining:
@@ -49,12 +53,12 @@ def document(written: str, path: Path) -> dict[str, Any]:
     """Validate the single DistributedTraining in a text, and return it as it was written. Raises SpecError."""
     count = len(every(written, path))
     if count != 1:
-        raise SpecError([f"{path}: holds {count} trainings; submit them one at a time"])
+        raise SpecError([f"{path}: holds {count} trainings; give each a file of its own"])
     return _documents(written, path)[0][1]
 
 
 def every(written: str, path: Path) -> list[DistributedTraining]:
-    """Parse every DistributedTraining in the text read from `path`. Raises SpecError, also for other kinds."""
+    """Parse every DistributedTraining in the text read from `path`. Raises SpecError."""
     trainings = []
     messages = []
     for node, data in _documents(written, path):
@@ -82,6 +86,29 @@ def check_for_cluster(written: str, path: Path) -> None:
         raise SpecError(messages)
 
 
+def other_objects(written: str, path: Path) -> list[str]:
+    """Return the kind and name of each object beside the trainings in a text. Raises SpecError."""
+    others = (data for _, data in _objects(written, path) if _is_other(data))
+    return [f"{data['kind']} {data.get('metadata', {}).get('name', 'without a name')}" for data in others]
+
+
+def warnings(written: str, path: Path) -> list[str]:
+    """Return a warning for each pod index that a training reads, but that only another operator sets."""
+    return [
+        f"{path}:{node.start_mark.line + 1}: Paceline does not set {match[1]}, so the value is empty; read the label "
+        "paceline.dev/ordinal, or with the topology AllReduce write `value: $(RANK)`"
+        for document, _ in _documents(written, path)
+        for node in sorted(manifest_nodes.nodes(document), key=lambda node: node.start_mark.line)
+        if isinstance(node, yaml.ScalarNode) and (match := FOREIGN_INDEX.fullmatch(node.value))
+    ]
+
+
+def _is_other(data: dict[str, Any]) -> bool:
+    """Return True for a Kubernetes object that is not a training, and not one with a misspelt kind either."""
+    is_object = data.get("kind") and data.get("apiVersion") and isinstance(data.get("metadata", {}), dict)
+    return bool(is_object) and data["kind"] != KIND and "paceline" not in str(data["apiVersion"])
+
+
 def _training(node: yaml.Node, data: Any, path: Path) -> DistributedTraining:
     try:
         manifest_nodes.check_finite(node)  # Only pass-through fields need this; validation has covered the others.
@@ -90,9 +117,15 @@ def _training(node: yaml.Node, data: Any, path: Path) -> DistributedTraining:
     return validation.training(data)
 
 
-def _documents(written: str, path: Path) -> list[tuple[yaml.Node, dict[str, Any]]]:
+def _documents(written: str, path: Path) -> list[Document]:
+    """Return the trainings in a text. If it has none, return its other objects, so that their kind is refused."""
+    objects = _objects(written, path)
+    return [(node, data) for node, data in objects if not _is_other(data)] or objects
+
+
+def _objects(written: str, path: Path) -> list[Document]:
     try:
-        nodes = manifest_nodes.compose(written)
+        nodes = [node for document in manifest_nodes.compose(written) for node in manifest_nodes.objects(document)]
         documents = [(node, manifest_nodes.data(node)) for node in nodes]
     except BadYaml as error:
         raise SpecError([f"{path}:{error.line}: {error}"]) from None

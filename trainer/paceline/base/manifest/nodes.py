@@ -55,6 +55,14 @@ def compose(text: str) -> list[yaml.Node]:
     return documents
 
 
+def objects(document: yaml.Node) -> list[yaml.Node]:
+    """Return a document's objects as kubectl reads them: none if it is empty, the items of a `List`, or else itself."""
+    fields = {key.value: value for key, value in document.value} if isinstance(document, yaml.MappingNode) else {}
+    if "kind" in fields and fields["kind"].value == "List" and isinstance(fields.get("items"), yaml.SequenceNode):
+        return list(fields["items"].value)
+    return [] if document.value == "" else [document]
+
+
 def data(document: yaml.Node) -> Any:
     """Convert a document to JSON-compatible data. Raises BadYaml."""
     loader = _PlainData("")
