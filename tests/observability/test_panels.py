@@ -66,6 +66,11 @@ def written() -> Iterator[Series]:
     for pod in range(2):
         yield series("paceline_worker_info", "older", worker=str(pod))
         yield from dcgm.gpu(f"GPU-older-{pod}", 3, "ml", f"older-worker-{pod}", pod, honor_labels=bool(pod))
+    for number, release in enumerate(dcgm.COUNTERS):
+        name = f"release{number}"
+        yield series("paceline_worker_info", name, worker="0", UUID=f"GPU-{name}-0")
+        for pod in range(3):
+            yield from dcgm.gpu(f"GPU-{name}-{pod}", 0, "ml", f"{name}-worker-{pod}", 50, pod == 1, release)
 
 
 @pytest.fixture(scope="module")
@@ -149,3 +154,11 @@ def test_gpu_without_a_reported_uuid_is_named_by_its_pod(replay: Replay) -> None
         "older-worker-1, GPU 3": "1 °C",
         "worker 2": "2 °C",
     }
+
+
+@pytest.mark.parametrize(("number", "release"), list(enumerate(dcgm.COUNTERS)))
+def test_gpu_panels_show_the_same_with_each_release_of_the_exporter(replay: Replay, number: int, release: str) -> None:
+    page = replay.opened("training", training=f"release{number}")
+    expected = {"GPU utilisation": 0.5, "Tensor cores": 50, "GPU clock": 50e6, "GPU temperature": 50, "GPU errors": 50}
+    for title, value in expected.items():
+        assert [curve[-1][1] for curve in page.panel(title).curves.values()] == [value] * 3, (release, title)
