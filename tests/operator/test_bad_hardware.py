@@ -10,6 +10,7 @@ import yaml
 
 from paceline_core.failures import symptoms
 from paceline_core.failures.policy import Policy
+from paceline_core.lifecycle.in_place import Exit, Report
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_operator.decisions import bad_nodes, in_place
 from paceline_operator.inputs.node_marks import MarkRules
@@ -70,8 +71,8 @@ class Cluster(Scene):
         (ECC, "HARDWARE"),
         ("NCCL error: unhandled cuda error, aborted. Cuda failure 214 'uncorrectable ECC error encountered'", "HARDWARE"),
         ("CUDA error: uncorrectable NVLink error detected during the execution", "HARDWARE"),
-        ("CUDA error: CUDA-capable device(s) is/are busy or unavailable", "HARDWARE"),
-        ("CUDA error: all CUDA-capable devices are busy or unavailable", "HARDWARE"),
+        ("CUDA error: CUDA-capable device(s) is/are busy or unavailable", "UNCLEAR"),
+        ("CUDA error: all CUDA-capable devices are busy or unavailable", "UNCLEAR"),
         ("NVMLError_GpuIsLost: GPU is lost", "HARDWARE"),
         ("Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions? Error 802: system not yet initialized", "HARDWARE"),
         ("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error", "HARDWARE"),
@@ -138,6 +139,36 @@ def test_only_the_faulty_pod_is_recreated_and_may_not_use_its_node() -> None:
     assert ("paceline_training_recent_incidents", ("hardware", "c"), 1) in [
         (m.name, *rest) for m, *rest in series("", after)
     ]
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_busy_gpu_is_broken_hardware_only_on_a_marked_node(is_marked: bool) -> None:
+    cluster = Cluster()
+    cluster.marks = {"c": MARK} if is_marked else {}
+    failure = cluster.suffers("CUDA error: CUDA-capable device(s) is/are busy or unavailable", 1)
+    assert (failure.reason == "HardwareFault", failure.counted) == (is_marked, not is_marked)
+    assert any(node.is_broken for node in cluster.state.nodes) == is_marked
+    assert "whether another process holds the GPU" in failure.message
+    assert names(cluster.decision) == ["worker-1"]
+
+
+@pytest.mark.parametrize(
+    ("output", "meaning", "recreated"),
+    [
+        ("HW Exception by GPU node-4 (Agent handle: 0x1000) reason :GPU Hang", "its GPU has hung", ["worker-1"]),
+        (" 33%|##Memory access fault by GPU node-3 (Agent handle: 0x1000) on address 0x2000.", "illegal memory access", []),
+    ],
+)  # fmt: skip
+def test_abort_by_rocm_is_the_workers_own_failure(output: str, meaning: str, recreated: list[str]) -> None:
+    output += "\nFatal Python error: Aborted\n"
+    assert list(symptoms.of_aborts(output)) == [None]  # The number after "node" is no rank.
+    cluster = Cluster()
+    cluster.exits("worker-0", 1, VICTIM)
+    aborted = Report(attempt=0, exit=Exit(code=134, message=output))
+    cluster.reports[cluster.pods["worker-1"].uid] = in_place.Received(aborted, cluster.now)
+    failure = cluster.suffers("")
+    assert (failure.replica, names(cluster.decision)) == ("worker-1", recreated)
+    assert meaning in failure.message
 
 
 def test_faults_count_beyond_the_bound_until_a_day_has_passed() -> None:

@@ -220,7 +220,7 @@ RULES = (
         "It stops answering while the training makes no steps, or cannot reach another node.", _silence, Penalty.EXCLUDE
     ),
     NodeRule(
-        "An uncorrectable ECC or NVLink error, a failed access to a peer's memory, a GPU that is lost, busy or not "
+        "An uncorrectable ECC or NVLink error, a failed access to a peer's memory, a GPU that is lost or not "
         "initialized, or any failure on a marked node. The reason is `HardwareFault`.",
         _hardware_fault,
         Penalty.BROKEN,

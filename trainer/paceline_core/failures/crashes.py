@@ -99,11 +99,11 @@ SENDERS = "SIGKILL comes from the kernel when memory runs out, or from a schedul
 # The first that holds follows the description of the end.
 DETAILS: tuple[Statement[Crash], ...] = (
     Statement(WIDESPREAD, lambda crash: crash.is_hardware and crash.is_widespread),
-    Statement(
-        "this indicates a hardware fault{0.gpu}, unless nvidia-smi shows that another process holds the GPU",
-        lambda crash: crash.end.symptom == symptoms.UNAVAILABLE_DEVICE.name,
-    ),
     Statement("this indicates a hardware fault{0.gpu}", lambda crash: crash.is_hardware),
+    Statement(
+        "nvidia-smi shows whether another process holds the GPU",
+        lambda crash: crash.end.symptom == "unavailable_device",
+    ),
     Statement(
         "this one request is larger than the whole GPU, so check the shapes of the tensors in that line",
         lambda crash: crash.sizes.asked > crash.sizes.capacity > 0,

@@ -122,13 +122,7 @@ SAME_GPU = Symptom(
 )
 # These errors do not show that the worker which has them is at fault.
 OF_ANY_WORKER = (BROKEN_LINK.name, SHORT_TIMEOUT.name, DIFFERENT_SIZES.name)
-UNAVAILABLE_DEVICE = Symptom(
-    "unavailable_device",
-    (r"CUDA-capable device(\(s\) is/|s )are busy or unavailable",),
-    "its GPU is busy or unavailable",
-    origin=Origin.HARDWARE,
-)
-# The wordings are those of cudaGetErrorString and nvmlErrorString, which torch and NCCL quote.
+# The wordings are those of cudaGetErrorString and nvmlErrorString, which torch and NCCL quote, and of ROCm.
 DEVICE_ERRORS = (
     Symptom(
         "ecc_error",
@@ -155,7 +149,13 @@ DEVICE_ERRORS = (
         "its GPU has failed to access the memory of another over NVLink",
         origin=Origin.HARDWARE,
     ),
-    UNAVAILABLE_DEVICE,
+    Symptom(
+        "unavailable_device",
+        (r"CUDA-capable device(\(s\) is/|s )are busy or unavailable",),
+        "its GPU is busy or unavailable",
+        origin=Origin.UNCLEAR,
+    ),
+    Symptom("device_exception", ("HW Exception by GPU",), "its GPU has hung or faulted", origin=Origin.UNCLEAR),
     Symptom(
         "device_assertion",
         ("device-side assert triggered",),
@@ -165,7 +165,7 @@ DEVICE_ERRORS = (
     ),
     Symptom(
         "illegal_access",
-        ("an illegal memory access was encountered|(CUDA|HIP) error: misaligned address",),
+        ("an illegal memory access was encountered|(CUDA|HIP) error: misaligned address|Memory access fault by GPU",),
         "a kernel made an illegal memory access, which is usually a bug",
         origin=Origin.USUALLY_A_BUG,
         helps=(BLOCKING, "shows its true line"),
@@ -266,6 +266,8 @@ UNCAUGHT = "what():"
 NAMED_RANK = re.compile(r"\s*\[(?:PG (?:ID )?0 [^\]]*)?Rank (\d{1,6})\]")  # Other groups count their own ranks.
 # From torch 2.16 on, NCCL's default backend logs this instead. The cause is often only in NCCL's own warning.
 ABORTING = re.compile(r"^(?:\[rank(\d{1,6})\]:)?.*Aborting process on rank (\d{1,6}) due to (.*)", re.MULTILINE)
+# ROCm's runtime prints this and aborts. Its "node" is a GPU, and not the rank.
+ROCM_FAULT = re.compile(r"(?:HW Exception|Memory access fault) by GPU node-\d+")
 NCCL_WARNING = re.compile(r"NCCL WARN .*")
 TORCHRUN_REPORT = re.compile(r"^.*failed \(exitcode: -?\d+\) local_rank", re.MULTILINE)
 OF_LAUNCHERS = re.compile(r"[WEI]\d{4} [\d:.]+ \d+ \S*torch/distributed/|paceline[: ]|\*{20}|Setting OMP_NUM_THREADS")
@@ -298,7 +300,7 @@ def settings_in(environment: Mapping[str, str]) -> str:
 
 
 def of_aborts(output: str) -> dict[int | None, ProcessEnd]:
-    """Parse the uncaught C++ exceptions in a job's output, and return a `ProcessEnd` for each rank.
+    """Parse the uncaught C++ exceptions and GPU faults in a job's output, and return a `ProcessEnd` for each rank.
 
     The key is None for an error that names no rank.
 
@@ -322,6 +324,7 @@ def _abort_messages(output: str) -> Iterator[tuple[int | None, str]]:
         warnings = NCCL_WARNING.findall(output, max(start, match.start() - SEARCHED), match.start())
         start = match.end()
         yield int(match[1] or match[2]), "\n".join([f"NCCL: {match[3]}", *reversed(warnings)])
+    yield from ((None, text) for text in ROCM_FAULT.findall(output))
 
 
 def fields_of(end: ProcessEnd) -> dict[str, str]:

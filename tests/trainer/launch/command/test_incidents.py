@@ -194,12 +194,14 @@ def test_stall_timeout_spares_a_job_that_works(tmp_path: Path, name: str) -> Non
 ABORTS = """os.write(2, b"terminate called after throwing an instance of 'c10::DistBackendError'\\n  what():  [PG ID 0 PG \
 GUID 0(default_pg) Rank 1] Process group watchdog thread terminated with exception: CUDA error: uncorrectable ECC error \
 encountered\\n"); os.abort()"""
+ROCM = """os.write(2, b"HW Exception by GPU node-4 (Agent handle: 0x1000) reason :GPU Hang\\n"); os.abort()"""
 LINGERS = "threading.Thread(target=threading.Event().wait).start(); raise ValueError('a damaged sample')"
 HARDWARE = "its GPU has reported an uncorrectable ECC error; this indicates a hardware fault"
 ENDS = {
     "abort": ("python", ABORTS, f"worker-1 aborted (SIGABRT) (after step 30): {HARDWARE}"),
     "abort behind torchrun": ("torchrun", ABORTS, f"worker-1 aborted (SIGABRT) (after step 30): {HARDWARE}"),
     "abort of an unmodified script": ("unmodified", ABORTS, "worker-1 aborted (SIGABRT): its GPU has reported an unc"),
+    "abort by ROCm": ("torchrun", ROCM, "worker-1 aborted (SIGABRT) (after step 30): its GPU has hung or faulted"),
     "killed child": ("spawn", "os.kill(os.getpid(), 9)", "worker-1 was killed by signal SIGKILL (after step 30)"),
     "exit code": ("torchrun", "sys.exit(42)", "The exit code 42 is in runPolicy.failOnExitCodes"),
     "lingering": ("python", LINGERS, f"worker-1 failed with ValueError (at {LINE}, after step 30)"),
