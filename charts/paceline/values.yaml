@@ -94,7 +94,9 @@ nodeHealth: # docs/fault-tolerance.md#nodes
   enabled: true
   # Conditions that mean broken hardware if they are True, from NVSentinel and node-problem-detector.
   badIfTrue: [GpuXidError, GpuMemWatch, GpuNvlinkWatch, GpuPcieWatch, GpuInforomWatch, GpuDriverWatch, SysLogsXIDError,
-    SysLogsSXIDError, SysLogsGPUFallenOff, KernelDeadlock, ReadonlyFilesystem, XfsShutdown]
+    SysLogsSXIDError, SysLogsGPUFallenOff, GpuSmWatch, GpuAllWatch, GpuNvswitchFatalWatch, NVHVXIDError,
+    NVHVGpuMemWatch, NVHVGpuNvlinkWatch, NVHVGpuPcieWatch, NVHVGpuInforomWatch, NVHVGpuDriverWatch, NVHVGpuAllWatch,
+    KernelDeadlock, ReadonlyFilesystem, XfsShutdown]
   # Conditions that mean broken hardware if they are False, from EKS's node monitoring agent.
   badIfFalse: [AcceleratedHardwareReady, KernelReady, NetworkingReady, StorageReady]
   # Keys of taints that mean broken hardware, from NVSentinel's integration guide.

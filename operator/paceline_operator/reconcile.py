@@ -231,6 +231,7 @@ class Reconciler:
         if told.ledger and told.ledger.latest:
             observed = replace(observed, stepped_attempt=told.ledger.latest.attempt)
         observed = replace(observed, record=subject.record, record_states=links.record_states)
+        observed = replace(observed, cordoned_nodes=self._nodes.cordoned)
         if reporting := self._cache.reporting_pods(key):
             seen = pod_view.pods(reporting, subject.uid)
             last_seen = [p for p in seen if p.attempt == state.attempt or in_place.only_measures(observed, p)]

@@ -132,7 +132,7 @@ spec:
         - name: PACELINE_OPERATOR_RUNTIME_PULL_SECRETS
           value: ''
         - name: PACELINE_OPERATOR_NODE_HEALTH
-          value: '{"badIfFalse":["AcceleratedHardwareReady","KernelReady","NetworkingReady","StorageReady"],"badIfTrue":["GpuXidError","GpuMemWatch","GpuNvlinkWatch","GpuPcieWatch","GpuInforomWatch","GpuDriverWatch","SysLogsXIDError","SysLogsSXIDError","SysLogsGPUFallenOff","KernelDeadlock","ReadonlyFilesystem","XfsShutdown"],"taints":["nvidia.com/gpu-error","nvidia.com/gpu-xid-error","nvidia.com/gpu-nvlink-error","nvidia.com/syslog-xid-error"]}'
+          value: '{"badIfFalse":["AcceleratedHardwareReady","KernelReady","NetworkingReady","StorageReady"],"badIfTrue":["GpuXidError","GpuMemWatch","GpuNvlinkWatch","GpuPcieWatch","GpuInforomWatch","GpuDriverWatch","SysLogsXIDError","SysLogsSXIDError","SysLogsGPUFallenOff","GpuSmWatch","GpuAllWatch","GpuNvswitchFatalWatch","NVHVXIDError","NVHVGpuMemWatch","NVHVGpuNvlinkWatch","NVHVGpuPcieWatch","NVHVGpuInforomWatch","NVHVGpuDriverWatch","NVHVGpuAllWatch","KernelDeadlock","ReadonlyFilesystem","XfsShutdown"],"taints":["nvidia.com/gpu-error","nvidia.com/gpu-xid-error","nvidia.com/gpu-nvlink-error","nvidia.com/syslog-xid-error"]}'
         image: localhost/paceline/operator:0.7.0
         imagePullPolicy: IfNotPresent
         livenessProbe:

@@ -13,6 +13,7 @@ from paceline_core.failures.policy import Policy
 from paceline_core.lifecycle.in_place import Exit, Report
 from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_operator.decisions import bad_nodes, in_place
+from paceline_operator.decisions.decide import decide
 from paceline_operator.inputs.node_marks import MarkRules
 from paceline_operator.inputs.persisted_state import PersistedState
 from paceline_operator.inputs.pod_view import Trouble
@@ -297,6 +298,10 @@ def a_node(name: str, conditions: dict[str, str], taint: str = "node.kubernetes.
         (a_node("a", {"GpuXidError": "False", "KernelReady": "True", "Ready": "False"}), ""),
         (a_node("a", {"GpuXidError": "Unknown"}), ""),
         (a_node("a", {"GpuXidError": "True"}), "the condition GpuXidError=True"),
+        (a_node("a", {"GpuAllWatch": "True"}), "the condition GpuAllWatch=True"),
+        (a_node("a", {"GpuNvswitchFatalWatch": "True"}), "the condition GpuNvswitchFatalWatch=True"),
+        (a_node("a", {"NVHVXIDError": "True"}), "the condition NVHVXIDError=True"),
+        (a_node("a", {"NVHVUnreachable": "True", "NVHVDcgmConnectivityFailure": "True"}), ""),  # The checker's own.
         (a_node("a", {"AcceleratedHardwareReady": "False"}), "the condition AcceleratedHardwareReady=False"),
         (a_node("a", {}, "nvidia.com/gpu-error"), "the taint nvidia.com/gpu-error"),
     ],
@@ -304,6 +309,23 @@ def a_node(name: str, conditions: dict[str, str], taint: str = "node.kubernetes.
 def test_charts_marks_are_read_from_a_partial_node_and_a_cordon_is_none(node: dict, mark: str) -> None:
     found = RULES.mark_of(partial_objects.one(json.dumps(node).encode()))
     assert (found.text if found else "") == mark
+
+
+@pytest.mark.parametrize(
+    ("change", "is_only_node", "recreated"),
+    [(None, False, ["worker-0"]), (None, True, []), ("uncordoned", False, []), ("deleted", False, [])],
+)
+def test_restart_leaves_a_cordoned_node(change: str | None, is_only_node: bool, recreated: list[str]) -> None:
+    nodes = MarkedNodes(RULES)
+    node = partial_objects.one(json.dumps(a_node("b", {})).encode())
+    nodes.record("MODIFIED", node)
+    if change is not None:
+        nodes.record(*(("DELETED", node) if change == "deleted" else ("MODIFIED", node | {"spec": {}})))
+    known = {"cordoned_nodes": nodes.cordoned, "is_only_node": is_only_node}
+    cluster = Cluster()
+    assert names(decide(replace(cluster.observed, **known))) == []  # A cordon stops no running training.
+    cluster.suffers("a bug", 2)
+    assert names(decide(replace(cluster.observed, **known))) == recreated
 
 
 def test_only_the_marks_of_5000_nodes_are_kept() -> None:

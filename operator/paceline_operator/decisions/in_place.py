@@ -160,8 +160,8 @@ def _is_healthy(observed: Observed, pod: Pod) -> bool:
         return False
     if pod.needs_new_pod or pod_ends.has_device_error(pod):  # A pod keeps its devices, even a broken one.
         return False
-    if pod.node in observed.credible_marks:
-        return False
+    if pod.node in observed.credible_marks or (pod.node in observed.cordoned_nodes and not observed.is_only_node):
+        return False  # NVSentinel may only cordon a broken node, and then waits for its pods to end.
     if observed.state.has_failure_of(pod):
         # If its processes still run, it was recorded as cut off, late or slow, which a restart would not cure.
         own = (f for f in observed.state.failures if f.uid == pod.uid and f.attempt == pod.attempt)

@@ -68,6 +68,7 @@ class Observed:
     marks: Mapping[str, str] = field(default_factory=dict)  # Of the cluster's nodes that are marked as broken.
     marked_since: Mapping[str, float] = field(default_factory=dict)  # Of those whose mark has a time.
     unreachable_nodes: frozenset[str] = frozenset()  # Kubernetes has lost contact with them.
+    cordoned_nodes: frozenset[str] = frozenset()
     is_only_node: bool = False  # The cluster is known to have just one node.
     has_karpenter: bool = False  # Karpenter manages some of the cluster's nodes.
     # The broken nodes that its Workload, which Kueue has yet to admit, leaves out, each with the time of that request.

@@ -58,8 +58,9 @@ METADATA = _only(
     ),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]
 )
+SPEC = _only("nodeName", "taints", "unschedulable")
 # code, reason and message are fields of a Status.
-OBJECT = _only("kind", "status", "code", "reason", "message", metadata=METADATA, spec=_only("nodeName", "taints"))
+OBJECT = _only("kind", "status", "code", "reason", "message", metadata=METADATA, spec=SPEC)
 one = _reader(OBJECT)
 event = _reader(_only("type", object=OBJECT))
 page = _reader(_only("metadata", items=list[OBJECT] | None))  # type: ignore[valid-type]

@@ -19,13 +19,14 @@ log = logging.getLogger("paceline.operator")
 
 
 class MarkedNodes:
-    """A cache of the marked and the unreachable nodes. `changed` is called when either of them changes."""
+    """A cache of the marked, unreachable and cordoned nodes. `changed` is called when the first two change."""
 
     def __init__(self, rules: MarkRules | None = None, changed: Callable[[], None] = lambda: None) -> None:
         # These are replaced and never changed, because decisions may run in threads.
         self.marks: Mapping[str, str] = {}
         self.marked_since: Mapping[str, float] = {}
         self.unreachable = frozenset[str]()
+        self.cordoned = frozenset[str]()
         self.has_karpenter = False
         self.names = set[str]()  # Of all nodes.
         self._rules = rules
@@ -50,6 +51,8 @@ class MarkedNodes:
         else:
             self.names.discard(name)
         self.has_karpenter |= labels.KARPENTER_POOL in node["metadata"].get("labels", {})
+        if bool(exists and node.get("spec", {}).get("unschedulable")) != (name in self.cordoned):
+            self.cordoned ^= {name}
         if (exists and node_marks.is_unreachable(node)) != (name in self.unreachable):
             self.unreachable ^= {name}
             self._changed()
