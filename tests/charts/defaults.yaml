@@ -66,7 +66,10 @@ metadata:
   name: paceline
   namespace: paceline-system
 spec:
-  ingress: []
+  ingress:
+  - from:
+    - ipBlock:
+        cidr: 169.254.7.127/32
   podSelector:
     matchLabels:
       app.kubernetes.io/instance: paceline

@@ -28,6 +28,15 @@ def test_every_rendered_object_is_valid(version: str, values: dict[str, Any]) ->
         kubernetes_validate.validate(item, version, strict=True)
 
 
+@pytest.mark.parametrize("scrapers", [[], [{"podSelector": {"matchLabels": {"app": "prometheus"}}}]])
+def test_operators_policy_admits_probes_and_scrapes_in_istios_ambient_mode(scrapers: list[Any]) -> None:
+    (policy,) = (item for item in render({"metrics": {"from": scrapers}}) if item["kind"] == "NetworkPolicy")
+    probes, *scrapes = policy["spec"]["ingress"]
+    assert probes == {"from": [{"ipBlock": {"cidr": "169.254.7.127/32"}}]}
+    admitted = [(rule["from"], [each["port"] for each in rule["ports"]]) for rule in scrapes]
+    assert admitted == ([(scrapers, ["metrics", 15008])] if scrapers else [])
+
+
 def test_default_render_matches_the_snapshot() -> None:
     shown = [o for o in render() if o["kind"] != "CustomResourceDefinition"]
     assert shown == list(yaml.safe_load_all(SNAPSHOT.read_text())), "python -m tests.charts.test_chart rewrites it"

@@ -37,6 +37,14 @@ def test_sidecar_is_found_among_containers_and_native_sidecars(field, name):
     assert pod_view.pod(item).has_istio == (name == "istio-proxy")
 
 
+@pytest.mark.parametrize("redirection", ["enabled", "disabled"])
+def test_ambient_mesh_is_found_by_its_annotation(redirection):
+    item = pod(phase="Running", containerStatuses=RAN)
+    item["metadata"].setdefault("annotations", {})["ambient.istio.io/redirection"] = redirection
+    assert pod_view.pod(partial_objects.one(json.dumps(item).encode())).has_istio == (redirection == "enabled")
+    assert "istio.io/dataplane-mode: none" in ISTIO
+
+
 @pytest.mark.parametrize(("strategy", "role"), [("Synchronous", Role.SERVER), ("AllReduce", Role.COORDINATOR)])
 @pytest.mark.parametrize("has_template", [False, True])
 def test_servers_and_the_coordinator_inherit_the_label(strategy, role, has_template):

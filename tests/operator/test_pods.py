@@ -268,6 +268,8 @@ def allowed(policy: dict[str, Any], namespace: str, labels: dict[str, str], port
         return selector is None or all(actual.get(k) == v for k, v in selector.get("matchLabels", {}).items())
 
     def peer(p: dict[str, Any]) -> bool:
+        if "ipBlock" in p:
+            return False  # The only one is link-local, and so matches no pod.
         where = p.get("namespaceSelector")
         inside = namespace == "team" if where is None else fits(where, {"kubernetes.io/metadata.name": namespace})
         return inside and fits(p.get("podSelector"), labels)
@@ -290,6 +292,8 @@ def allowed(policy: dict[str, Any], namespace: str, labels: dict[str, str], port
         (OPERATOR, {"app.kubernetes.io/name": "something"}, 9090, False),
         ("monitoring", {"app": "prometheus"}, 9090, True),
         ("monitoring", {"app": "prometheus"}, 7070, False),
+        (OPERATOR, {"app.kubernetes.io/name": "paceline-operator"}, 15008, True),
+        ("monitoring", {"app": "prometheus"}, 15008, False),  # Istio's tunnel would let it reach every port.
     ],
 )
 def test_network_policy_admits_only_expected_peers(
@@ -298,6 +302,12 @@ def test_network_policy_admits_only_expected_peers(
     prometheus = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
     policy = owned.network_policy(a_subject(), OPERATOR, [prometheus])
     assert allowed(policy, namespace, labels, port) is expected
+
+
+def test_network_policy_admits_no_address_but_that_of_istios_probes() -> None:
+    rules = owned.network_policy(a_subject(), OPERATOR, [])["spec"]["ingress"]
+    blocks = [peer["ipBlock"] for rule in rules for peer in rule["from"] if "ipBlock" in peer]
+    assert blocks == [{"cidr": "169.254.7.127/32"}]
 
 
 def test_operator_imports_without_torch_or_the_trainer() -> None:

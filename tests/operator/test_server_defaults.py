@@ -26,6 +26,7 @@ def server(metadata: Any = None, own: Any = None, **pod: Any) -> dict[str, Any]:
     [
         ("azure.workload.identity/use", True),
         ("sidecar.istio.io/inject", True),
+        ("istio.io/dataplane-mode", True),
         ("kai.scheduler/queue", True),
         ("scheduling.volcano.sh/queue-name", True),
         ("kueue.x-k8s.io/queue-name", False),

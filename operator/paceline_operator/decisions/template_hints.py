@@ -1,4 +1,4 @@
-"""Suggest the pod template setting that may have caused a failure: a security setting, or Istio's sidecar. Pure."""
+"""Suggest the pod template setting that may have caused a failure: a security setting, or Istio's mesh. Pure."""
 
 import re
 from typing import Any
@@ -14,8 +14,8 @@ from paceline_operator.inputs.pod_view import Pod
 
 # Istio has deprecated the annotation of this name. Servers also inherit labels in more cases than annotations.
 ISTIO = (
-    "The pods have Istio's sidecar, which can break their connections: add the label "
-    '`sidecar.istio.io/inject: "false"` to spec.workers.template.metadata.labels'
+    "The pods are in Istio's mesh, which can break their connections: add the labels "
+    '`sidecar.istio.io/inject: "false"` and `istio.io/dataplane-mode: none` to spec.workers.template.metadata.labels'
 )
 CONNECTION_ERROR = re.compile(r"connection (?:refused|reset|closed)|connectFullMesh", re.IGNORECASE)
 NOT_ABOUT_PEERS = (errors.StoreUnreachable.__name__, errors.Superseded.__name__)  # Their records say `victim` too.
@@ -39,12 +39,12 @@ CONFINEMENT = (
 
 
 def has_istio(observed: Observed) -> bool:
-    """Return True if a pod of this attempt has Istio's sidecar."""
+    """Return True if a pod of this attempt has Istio's sidecar, or is in its ambient mesh."""
     return any(pod.has_istio for pod in observed.current)
 
 
 def about_istio(observed: Observed, end: End) -> str | None:
-    """Return the hint if pods with Istio's sidecar have failed on a connection."""
+    """Return the hint if pods in Istio's mesh have failed on a connection."""
     if end.kind == symptoms.HUNG:
         is_connection = not end.step and "init_process_group" in end.message
     elif end.process.peer or (end.step and end.process.symptom == symptoms.TIMED_OUT.name):

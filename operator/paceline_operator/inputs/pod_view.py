@@ -255,7 +255,8 @@ def pod(item: Object) -> Pod:
         failures=_number(metadata, labels.FAILURES) or 0,
         version=metadata.get("resourceVersion", ""),
         has_sidecars=len(containers) > 1,
-        has_istio=ISTIO_PROXY in {*containers, *(c["name"] for c in status.get("initContainerStatuses", ()))},
+        has_istio=ISTIO_PROXY in {*containers, *(c["name"] for c in status.get("initContainerStatuses", ()))}
+        or metadata.get("annotations", {}).get(labels.AMBIENT) == "enabled",
         failed_sidecars=_failed_sidecars(status) if "running" in main.get("state", {}) else (),
         order=order,
         injection=metadata.get("annotations", {}).get(labels.INJECTION, ""),

@@ -54,6 +54,7 @@ METADATA = _only(
         labels.EXCLUDED_NODES,
         labels.ORDER,
         labels.INJECTION,
+        labels.AMBIENT,
         *DO_NOT_EVICT,
     ),
     ownerReferences=list[_only("kind", "name", "uid")],  # type: ignore[misc]

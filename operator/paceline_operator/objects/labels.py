@@ -30,6 +30,7 @@ SCALINGS = f"{GROUP}/scalings"  # On a Secret: the training's `scalings` count w
 # A pod label. The chart's admission policy keeps a pod that has succeeded until the operator removes this label.
 UNRECORDED = f"{GROUP}/unrecorded"
 SCRAPED = {f"{GROUP}/scrape": "true"}  # Selected by the PodMonitor.
+AMBIENT = "ambient.istio.io/redirection"  # Istio sets this annotation to "enabled" on the pods of its ambient mesh.
 MANAGED_BY = "app.kubernetes.io/managed-by"
 OPERATOR = {"app.kubernetes.io/name": "paceline-operator"}  # Selects the operator's own pods.
 NAME = re.compile(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?")  # A valid training name.

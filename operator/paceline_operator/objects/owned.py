@@ -8,6 +8,10 @@ from paceline_core.spec import Transport
 from paceline_operator.objects import credentials, labels
 from paceline_operator.objects.pods import Object, Subject
 
+# Istio's ambient mode tunnels all traffic through this port, and sends the kubelet's probes from this address.
+AMBIENT_PORT = 15008
+AMBIENT_PROBES = {"ipBlock": {"cidr": "169.254.7.127/32"}}
+
 
 def service(subject: Subject) -> Object:
     """Return the headless Service that gives each pod a DNS name."""
@@ -49,7 +53,10 @@ def secret(subject: Subject, issued: Mapping[str, Mapping[str, bytes]]) -> Objec
 
 
 def network_policy(subject: Subject, operator_namespace: str, metrics_from: Sequence[Object]) -> Object:
-    """Return a NetworkPolicy that admits the training's own pods, the operator, and `metrics_from` for metrics."""
+    """Return a NetworkPolicy that admits the training's own pods, the operator, and `metrics_from` for metrics.
+
+    Istio's tunnel reaches every port, so it is not open to `metrics_from`.
+    """
     own = {"podSelector": {"matchLabels": {labels.TRAINING: subject.name}}}
     operator = {
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": operator_namespace}},
@@ -66,9 +73,12 @@ def network_policy(subject: Subject, operator_namespace: str, metrics_from: Sequ
             "podSelector": {"matchLabels": {labels.TRAINING: subject.name}},
             "policyTypes": ["Ingress"],
             "ingress": [
-                {"from": [own]},
+                {"from": [own, AMBIENT_PROBES]},
                 {"from": [operator, *metrics_from], "ports": ports},
-                {"from": [operator], "ports": [{"protocol": "TCP", "port": LINK_PORT}]},
+                {
+                    "from": [operator],
+                    "ports": [{"protocol": "TCP", "port": port} for port in (LINK_PORT, AMBIENT_PORT)],
+                },
                 *_from_nodes(subject),
             ],
         },
