@@ -101,3 +101,18 @@ def test_dict_that_gets_an_object_of_a_library_keeps_its_other_values():
     assert state.problem() == ""
     state_of(second).load_state_dict(stored(state), CPU)
     assert (second.by_mode["eval"], second.by_mode["eval"]["other"]) == ({"loss": [0.5], "other": []}, [])
+
+
+def test_reference_model_that_a_callback_updates_is_restored():
+    class Synchronizer:
+        """Like TRL's callback for `sync_ref_model`, it holds a frozen model that no checkpoint has."""
+
+        def __init__(self):
+            torch.manual_seed(0)
+            self.ref_model = torch.nn.Linear(256, 256).requires_grad_(False)
+
+    first, second = Synchronizer(), Synchronizer()
+    state = state_of(first)
+    first.ref_model.weight.data.mul_(0.4).add_(1.0, alpha=0.6)
+    state_of(second).load_state_dict(stored(state), CPU)
+    assert torch.equal(second.ref_model.weight, first.ref_model.weight)

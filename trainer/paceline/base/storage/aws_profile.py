@@ -1,4 +1,4 @@
-"""Take the credentials, the region and the endpoint for S3 from an AWS profile, which obstore does not read.
+"""Take the credentials, the region, the endpoint and its CA for S3 from an AWS profile, which obstore does not read.
 
 botocore resolves the profile as the `aws` command does: with keys, an SSO login, a role or a `credential_process`.
 """
@@ -6,6 +6,7 @@ botocore resolves the profile as the `aws` command does: with keys, an SSO login
 import os
 from datetime import UTC, datetime, timedelta
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from paceline_core.errors import StoreRefused
@@ -19,7 +20,7 @@ VALID_SECONDS = 9 * 60
 
 
 def options(bucket: str) -> dict[str, Any]:
-    """Return the arguments for obstore's `from_url`, which are empty if no profile applies. Raises StoreRefused."""
+    """Return the arguments for obstore's `from_url` and any CA file, if a profile applies. Raises StoreRefused."""
     environment = os.environ
     has_files = any(os.path.isfile(os.path.expanduser(environment.get(name, path))) for name, path in FILES.items())
     # A pod's image may hold a stale profile, which must not replace the pod's own role.
@@ -55,6 +56,14 @@ def options(bucket: str) -> dict[str, Any]:
     found: dict[str, Any] = {"credential_provider": provide}
     if "region" in settings and not (environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")):
         found["region"] = settings["region"]
-    if "endpoint_url" in settings and not any(name.startswith("AWS_ENDPOINT") for name in environment):
-        found["endpoint"] = settings["endpoint_url"]
+    if bundle := session.get_config_variable("ca_bundle"):
+        found["ca_file"] = Path(bundle).expanduser()
+    services = session.full_config.get("services", {}).get(settings.get("services"), {})
+    if "services" in settings and not services:
+        raise StoreRefused(f"{bucket}: the AWS profile {profile} needs the section [services {settings['services']}]")
+    endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
+    if endpoint and not any(name.startswith("AWS_ENDPOINT") for name in environment):
+        is_virtual = settings.get("s3", {}).get("addressing_style") == "virtual"
+        found["virtual_hosted_style_request"] = is_virtual  # obstore then expects the bucket in the endpoint.
+        found["endpoint"] = endpoint.replace("://", f"://{bucket.removeprefix('s3://')}.") if is_virtual else endpoint
     return found

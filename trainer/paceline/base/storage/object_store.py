@@ -226,12 +226,21 @@ def _opened(url: str) -> Any:
     if any(value.startswith("http://") for value in (*endpoints.values(), profile.get("endpoint", ""))):
         options["allow_http"] = True
     try:
+        if ca_file := profile.pop("ca_file", None):
+            options["root_certificate"] = ca_file.read_bytes()
         return from_url(
             url,
             client_options=options,
             retry_config={"retry_timeout": timedelta(seconds=LIBRARY_SECONDS)},
             **profile,
         )
+    except OSError as error:
+        raise StoreRefused(f"{url}: the AWS profile's ca_bundle cannot be read: {error}") from error
     except (BaseError, ValueError) as error:
         reason = str(error).splitlines()[0]
+        if scheme == "gs" and (login := re.search(r"unknown variant `(\w+)`", reason)):
+            fix = "use a service account's key, or `gcloud auth application-default login` without impersonation"
+            raise StoreRefused(
+                f"{url}: Google's credentials of the type {login[1]} are not supported: {fix}"
+            ) from error
         raise StoreRefused(f"{url}: {reason}: set {store_errors.ENVIRONMENT[scheme]}") from error
