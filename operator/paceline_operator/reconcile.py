@@ -227,11 +227,12 @@ class Reconciler:
         observed = replace(observed, marked_since=self._nodes.marked_since, unreachable_nodes=self._nodes.unreachable)
         has_stepped = bool(training.get("status", {}).get("step")) or bool(told.ledger and told.ledger.starts)
         observed = replace(observed, has_karpenter=self._nodes.has_karpenter, has_stepped=has_stepped)
-        observed = replace(observed, is_only_node=len(self._nodes.names) == 1 and not self._nodes.has_karpenter)
+        nodes = self._nodes.is_cordoned
+        observed = replace(observed, is_only_node=len(nodes) == 1 and not self._nodes.has_karpenter)
+        observed = replace(observed, cordoned_nodes=frozenset(pod.node for pod in pods if nodes.get(pod.node)))
         if told.ledger and told.ledger.latest:
             observed = replace(observed, stepped_attempt=told.ledger.latest.attempt)
         observed = replace(observed, record=subject.record, record_states=links.record_states)
-        observed = replace(observed, cordoned_nodes=self._nodes.cordoned)
         if reporting := self._cache.reporting_pods(key):
             seen = pod_view.pods(reporting, subject.uid)
             last_seen = [p for p in seen if p.attempt == state.attempt or in_place.only_measures(observed, p)]

@@ -321,7 +321,7 @@ def test_restart_leaves_a_cordoned_node(change: str | None, is_only_node: bool, 
     nodes.record("MODIFIED", node)
     if change is not None:
         nodes.record(*(("DELETED", node) if change == "deleted" else ("MODIFIED", node | {"spec": {}})))
-    known = {"cordoned_nodes": nodes.cordoned, "is_only_node": is_only_node}
+    known = {"cordoned_nodes": frozenset(filter(nodes.is_cordoned.get, "abcd")), "is_only_node": is_only_node}
     cluster = Cluster()
     assert names(decide(replace(cluster.observed, **known))) == []  # A cordon stops no running training.
     cluster.suffers("a bug", 2)

@@ -26,9 +26,8 @@ class MarkedNodes:
         self.marks: Mapping[str, str] = {}
         self.marked_since: Mapping[str, float] = {}
         self.unreachable = frozenset[str]()
-        self.cordoned = frozenset[str]()
         self.has_karpenter = False
-        self.names = set[str]()  # Of all nodes.
+        self.is_cordoned: dict[str, bool] = {}  # It has all nodes.
         self._rules = rules
         self._changed = changed
 
@@ -47,12 +46,10 @@ class MarkedNodes:
         name = node["metadata"]["name"]
         exists = event != "DELETED"
         if exists:
-            self.names.add(name)
+            self.is_cordoned[name] = bool(node.get("spec", {}).get("unschedulable"))
         else:
-            self.names.discard(name)
+            self.is_cordoned.pop(name, None)
         self.has_karpenter |= labels.KARPENTER_POOL in node["metadata"].get("labels", {})
-        if bool(exists and node.get("spec", {}).get("unschedulable")) != (name in self.cordoned):
-            self.cordoned ^= {name}
         if (exists and node_marks.is_unreachable(node)) != (name in self.unreachable):
             self.unreachable ^= {name}
             self._changed()
