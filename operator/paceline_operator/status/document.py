@@ -143,6 +143,7 @@ def status(
     workers = observed.spec.workers.replicas
     in_attempt = before if observed.state.attempt == before.get("attempt", 0) else {}
     shown = figures.reported(progress, status_fields.read(Figures, in_attempt), ledger, observed.now)
+    shown = figures.at_suspension(shown, observed, ledger) if decision.state.suspended else shown
     if decision.state.result is not None or decision.state.suspended:
         shown = replace(shown, time_left=None, unsaved=None)
     overview = Overview(

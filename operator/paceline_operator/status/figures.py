@@ -1,14 +1,15 @@
 """Build the figures in a training's status: its step, its loss, its findings and its unsaved work. Pure."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from paceline_core.diagnosis.ledger import Ledger
 from paceline_core.diagnosis.time_spent import DELIVERY_SECONDS, TimeSpent
 from paceline_core.reporting.durations import duration
 from paceline_core.reporting.timestamps import text
 from paceline_core.status import BriefFinding
+from paceline_operator.inputs.observed import Observed
 from paceline_operator.inputs.status_parts import CodeLocation, Figures, StatusFinding, UnsavedWork
-from paceline_operator.inputs.training_answer import TrainingProgress
+from paceline_operator.inputs.training_answer import TrainingProgress, final_progress
 from paceline_operator.status import goodput
 
 
@@ -35,6 +36,19 @@ def reported(progress: TrainingProgress | None, before: Figures, ledger: Ledger 
         slowest_worker=f"worker-{slowest.worker}" if slowest else None,
         last_step_time=stepped or (text(now) if progress.training else None),
     )
+
+
+def at_suspension(shown: Figures, observed: Observed, ledger: Ledger | None) -> Figures:
+    """Return the figures with the step at which the training has stopped, which is after the last poll.
+
+    The control server's summary has it. A command leaves none, but a ring's ledger counts the same steps.
+    """
+    final = final_progress(observed.last_seen, 0)
+    start = ledger.latest if ledger and observed.spec.ring else None
+    step = final.step if final else start.last_step if start and start.attempt == observed.state.attempt else None
+    if step is None or step <= (shown.step or 0):
+        return shown
+    return replace(shown, step=step, progress=f"{step / shown.total_steps:.0%}" if shown.total_steps else None)
 
 
 def _unsaved(report: TimeSpent | None, before: UnsavedWork | None) -> UnsavedWork | None:
