@@ -15,6 +15,7 @@ from typing import ParamSpec, TypeVar
 from paceline_core.diagnosis.health import HealthReason
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest import role_templates
+from paceline_core.reporting import status_fields
 from paceline_core.story import events, run_ids
 from paceline_operator import clock
 from paceline_operator.apply import Applier
@@ -213,7 +214,8 @@ class Reconciler:
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.reset(workers.replicas)
         digest = next((pod.image_digest for pod in pods if pod.is_worker and pod.image_digest), "")
-        told = events.of_status(training.get("status", {}), digest)
+        settled = list(map(status_fields.write, state.settled_failures(clock.now())))  # A record never drops one.
+        told = events.of_status({**training.get("status", {}), "failures": settled}, digest)
         keeps_workers = bool(kept_pods.seconds_left(subject.spec, state, clock.now()))
         has_running_pods = any(pod.phase == "Running" for pod in pods)
         signing_key = await self._applier.certificates.signing_key(subject) if has_running_pods else ""

@@ -18,12 +18,11 @@ from paceline_core.manifest.role_templates import Templates
 from paceline_core.spec import TrainingSpec
 from paceline_operator.inputs import termination_message
 from paceline_operator.inputs.contacts import AddressProbe, Contacts
-from paceline_operator.inputs.persisted_state import EndedServers, PersistedState
+from paceline_operator.inputs.persisted_state import COORDINATOR, EndedServers, PersistedState
 from paceline_operator.inputs.pod_view import ContainerExit, Pod, Trouble
 from paceline_operator.objects import labels
 from paceline_operator.objects.records import RecordPlan
 
-COORDINATOR = f"{Role.COORDINATOR}-0"
 UNNEEDED_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
 TRANSFER_SECONDS = 3600.0  # The longest that a pod can delay its deletion or a restart by transferring its results.
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 from paceline_core.failures.recorded import RecordedFailure
 from paceline_core.failures.repetition import Repetition
 from paceline_core.lifecycle.injection import Injection
+from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest.role_templates import Templates
 from paceline_core.reporting import status_fields
 from paceline_core.reporting.number_ranges import numbers, ranges
@@ -20,6 +21,7 @@ from paceline_operator.inputs import node_records
 from paceline_operator.inputs.node_records import NodeRecord
 from paceline_operator.inputs.pod_view import ENDED, LONGEST_NUMBER, Pod
 
+COORDINATOR = f"{Role.COORDINATOR}-0"
 KEPT_FAILURES = FAILURES_IN_STATUS
 # Users can write any number into the status, but the next incarnation must still be readable from a pod.
 MAX_INCARNATION = 10 ** (LONGEST_NUMBER - 1)
@@ -28,6 +30,7 @@ BACKOFF_RESET_SECONDS = 600.0  # Backoff resets after this long without a failur
 UNDELAYED_FAILURES = 1
 UNDELAYED_DISRUPTIONS = 3
 DRAINED = "Evicted"  # The reason of a pod that was evicted through the API. It causes no backoff.
+DRAIN_SECONDS = 10.0  # A drain evicts a node's pods within this time.
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 300.0
 TRAINING = "training"  # The scope of a failure that restarts the whole training.
@@ -230,13 +233,24 @@ class PersistedState:
             incarnation = max(before.incarnation if before else 0, (pod and pod.incarnation) or 0)
             wait = _wait_after(failure, count) or -1.0  # -1 keeps "no wait" from being rounded up to the next second.
             delays[failure.scope] = Delay(failure.scope, count, failure.time + wait, incarnation)
+        stops_all = any(failure.scope == TRAINING and not failure.counted for failure in failures)
+        kept = self.settled_failures(failures[0].time) if stops_all else self.failures
         return replace(
             self,
             # Keep the earliest failures of a large batch, because the first one is the root cause.
-            failures=(*self.failures, *failures[:KEPT_FAILURES])[-KEPT_FAILURES:],
+            failures=(*kept, *failures[:KEPT_FAILURES])[-KEPT_FAILURES:],
             restarts=self.restarts + sum(failure.counted for failure in failures),
             delays=delays,
         )
+
+    def settled_failures(self, now: float) -> tuple[RecordedFailure, ...]:
+        """Return the failures without a coordinator's recent disruption, which may be the start of a larger one.
+
+        If a disruption of the workers follows in time, only that is kept, so that one drain is one incident.
+        """
+        recent = (f for f in self.failures if f.attempt == self.attempt and now < f.time + DRAIN_SECONDS)
+        unsettled = [f for f in recent if f.scope == COORDINATOR and not f.counted and self.result is None]
+        return tuple(failure for failure in self.failures if failure not in unsettled)
 
     def backoff_seconds(self, now: float) -> float:
         """Return the time until the next attempt may start, after a failure of the whole training."""

@@ -11,7 +11,8 @@ from paceline_core.lifecycle.launch import Role, pods_of
 from paceline_core.manifest import role_templates
 from paceline_operator.decisions import bad_hardware, completion, images, resumption, slow_starts
 from paceline_operator.decisions.decision import Decision
-from paceline_operator.inputs.observed import COORDINATOR, Observed
+from paceline_operator.inputs.observed import Observed
+from paceline_operator.inputs.persisted_state import COORDINATOR
 from paceline_operator.inputs.pod_ends import SLOW_START
 from paceline_operator.inputs.pod_view import Trouble
 from paceline_operator.inputs.training_answer import TrainingProgress
