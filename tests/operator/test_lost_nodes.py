@@ -86,7 +86,7 @@ def names(pods) -> list[str]:
         ("Command", "xbx", [TRAINING], ["worker-1"]),  # The coordinator follows, while the workers restart.
         ("AllReduce", "abx", ["worker-1"], ["worker-1"]),
         ("AllReduce", "xbc", ["coordinator-0"], ["coordinator-0"]),
-        ("AllReduce", "xbx", ["coordinator-0", TRAINING], ["coordinator-0", "worker-1"]),
+        ("AllReduce", "xbx", [TRAINING], ["coordinator-0", "worker-1"]),  # One lost node is one incident.
         ("Synchronous", "axx", ["worker-0", "worker-1"], ["worker-0", "worker-1"]),
         ("Synchronous", "xbc", [TRAINING], ["ps-0"]),
     ],
