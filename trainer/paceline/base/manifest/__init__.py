@@ -96,7 +96,7 @@ def warnings(written: str, path: Path) -> list[str]:
     """Return a warning for each pod index that a training reads, but that only another operator sets."""
     return [
         f"{path}:{node.start_mark.line + 1}: Paceline does not set {match[1]}, so the value is empty; read the label "
-        "paceline.dev/ordinal, or with the topology AllReduce write `value: $(RANK)`"
+        "paceline.dev/ordinal, or under `launcher: Command` write `value: $(RANK)`"
         for document, _ in _documents(written, path)
         for node in sorted(manifest_nodes.nodes(document), key=lambda node: node.start_mark.line)
         if isinstance(node, yaml.ScalarNode) and (match := FOREIGN_INDEX.fullmatch(node.value))
