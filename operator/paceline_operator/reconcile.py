@@ -15,6 +15,7 @@ from typing import ParamSpec, TypeVar
 from paceline_core.diagnosis.health import HealthReason
 from paceline_core.lifecycle.launch import Role
 from paceline_core.manifest import role_templates
+from paceline_core.reporting import status_fields
 from paceline_core.story import events, run_ids
 from paceline_operator import clock
 from paceline_operator.apply import Applier
@@ -213,7 +214,8 @@ class Reconciler:
         if state.reason == "InvalidSpec" and state.generation != generation:
             state = state.reset(workers.replicas)
         digest = next((pod.image_digest for pod in pods if pod.is_worker and pod.image_digest), "")
-        told = events.of_status(training.get("status", {}), digest)
+        settled = list(map(status_fields.write, state.settled_failures(clock.now())))  # A record never drops one.
+        told = events.of_status({**training.get("status", {}), "failures": settled}, digest)
         keeps_workers = bool(kept_pods.seconds_left(subject.spec, state, clock.now()))
         has_running_pods = any(pod.phase == "Running" for pod in pods)
         signing_key = await self._applier.certificates.signing_key(subject) if has_running_pods else ""
@@ -227,7 +229,9 @@ class Reconciler:
         observed = replace(observed, marked_since=self._nodes.marked_since, unreachable_nodes=self._nodes.unreachable)
         has_stepped = bool(training.get("status", {}).get("step")) or bool(told.ledger and told.ledger.starts)
         observed = replace(observed, has_karpenter=self._nodes.has_karpenter, has_stepped=has_stepped)
-        observed = replace(observed, is_only_node=len(self._nodes.names) == 1 and not self._nodes.has_karpenter)
+        nodes = self._nodes.is_cordoned
+        observed = replace(observed, is_only_node=len(nodes) == 1 and not self._nodes.has_karpenter)
+        observed = replace(observed, cordoned_nodes=frozenset(pod.node for pod in pods if nodes.get(pod.node)))
         if told.ledger and told.ledger.latest:
             observed = replace(observed, stepped_attempt=told.ledger.latest.attempt)
         observed = replace(observed, record=subject.record, record_states=links.record_states)

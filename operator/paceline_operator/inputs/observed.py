@@ -18,12 +18,11 @@ from paceline_core.manifest.role_templates import Templates
 from paceline_core.spec import TrainingSpec
 from paceline_operator.inputs import termination_message
 from paceline_operator.inputs.contacts import AddressProbe, Contacts
-from paceline_operator.inputs.persisted_state import EndedServers, PersistedState
+from paceline_operator.inputs.persisted_state import COORDINATOR, EndedServers, PersistedState
 from paceline_operator.inputs.pod_view import ContainerExit, Pod, Trouble
 from paceline_operator.objects import labels
 from paceline_operator.objects.records import RecordPlan
 
-COORDINATOR = f"{Role.COORDINATOR}-0"
 UNNEEDED_SECONDS = 60.0  # Time for a replacement worker to exit by itself after the servers have ended.
 TRANSFER_SECONDS = 3600.0  # The longest that a pod can delay its deletion or a restart by transferring its results.
 
@@ -68,6 +67,7 @@ class Observed:
     marks: Mapping[str, str] = field(default_factory=dict)  # Of the cluster's nodes that are marked as broken.
     marked_since: Mapping[str, float] = field(default_factory=dict)  # Of those whose mark has a time.
     unreachable_nodes: frozenset[str] = frozenset()  # Kubernetes has lost contact with them.
+    cordoned_nodes: frozenset[str] = frozenset()
     is_only_node: bool = False  # The cluster is known to have just one node.
     has_karpenter: bool = False  # Karpenter manages some of the cluster's nodes.
     # The broken nodes that its Workload, which Kueue has yet to admit, leaves out, each with the time of that request.

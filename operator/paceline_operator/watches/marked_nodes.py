@@ -19,7 +19,7 @@ log = logging.getLogger("paceline.operator")
 
 
 class MarkedNodes:
-    """A cache of the marked and the unreachable nodes. `changed` is called when either of them changes."""
+    """A cache of the marked, unreachable and cordoned nodes. `changed` is called when the first two change."""
 
     def __init__(self, rules: MarkRules | None = None, changed: Callable[[], None] = lambda: None) -> None:
         # These are replaced and never changed, because decisions may run in threads.
@@ -27,7 +27,7 @@ class MarkedNodes:
         self.marked_since: Mapping[str, float] = {}
         self.unreachable = frozenset[str]()
         self.has_karpenter = False
-        self.names = set[str]()  # Of all nodes.
+        self.is_cordoned: dict[str, bool] = {}  # It has all nodes.
         self._rules = rules
         self._changed = changed
 
@@ -46,9 +46,9 @@ class MarkedNodes:
         name = node["metadata"]["name"]
         exists = event != "DELETED"
         if exists:
-            self.names.add(name)
+            self.is_cordoned[name] = bool(node.get("spec", {}).get("unschedulable"))
         else:
-            self.names.discard(name)
+            self.is_cordoned.pop(name, None)
         self.has_karpenter |= labels.KARPENTER_POOL in node["metadata"].get("labels", {})
         if (exists and node_marks.is_unreachable(node)) != (name in self.unreachable):
             self.unreachable ^= {name}
