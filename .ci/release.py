@@ -28,9 +28,7 @@ What is left to do, in this order (CONTRIBUTING.md):
   git diff                                   read it
   .ci/run                                    must pass
   git commit -am "Paceline {version}"; git tag v{version}
-  make images                                then push all three
-  twine upload dist/*.whl dist/*.tar.gz
-  helm push dist/paceline-{version}.tgz oci://...
+  git push origin v{version}                     the release workflow then publishes it
 """
 
 

@@ -127,6 +127,25 @@ def test_slightly_larger_input_does_not_excuse_a_slow_worker():
     assert found(train(on({1}, size=65, compute=2))[0].overall_findings()) == {"compute": [1]}
 
 
+@pytest.mark.parametrize(
+    ("nodes", "waiting", "blamed"),
+    [("aa", (0.5, 0.3), []), ("ab", (0.5, 0.3), [0]), ("aa", (0.5, 0.0), [0]), ("aa", (0.3, 0.3), [0])],
+    ids=["one busy node", "two nodes", "only one waits", "both wait alike"],
+)
+def test_worker_is_not_blamed_for_its_luck_on_a_busy_node(nodes, waiting, blamed):
+    facts = [WorkerFacts(node=nodes[rank], cpu=CpuUse(2, 2, 1, 0.4, waiting[rank])) for rank in range(2)]
+    findings = train(on({0}, compute=1.3), workers=2, facts=facts)[0].overall_findings()
+    assert [worker for finding in findings for worker in finding.workers] == blamed
+
+
+@pytest.mark.parametrize("later", [2.0, 1.4], ids=["steady", "receding"])
+def test_times_in_a_finding_give_its_percentage(later):
+    analysis, _ = train(lambda step, *_: {"compute": 1.0 if step < 100 else 2.0 if step < 360 else later}, steps=400)
+    (finding,) = analysis.overall_findings()
+    lost, step = re.search(r"it costs (\S+) ms of a mean step of (\S+) ms", finding.evidence).groups()
+    assert float(lost) / float(step) == pytest.approx(finding.cost, abs=0.005)
+
+
 def test_findings_are_ranked_by_cost():
     findings = train(both(on({1}, compute=1.5), on({2}, data=2)))[0].overall_findings()
     assert [finding.cause for finding in findings] == ["data", "compute"]

@@ -218,6 +218,14 @@ def test_repetition_refuses_what_it_cannot_apply():
         repetition.submission(described, Changes())
 
 
+@pytest.mark.parametrize(("limits", "gpus"), [({"nvidia.com/gpu": 8}, 8), ({}, None)])
+def test_resource_claim_hides_the_gpus_only_without_a_gpu_limit(limits, gpus):
+    resource = resource_of(FIRST)
+    pod_settings.workers_of(resource)["resourceClaims"] = [{"name": "card", "resourceClaimTemplateName": "card"}]
+    pod_settings.trainer_of(resource)["resources"] = {"limits": limits, "claims": [{"name": "card"}]}
+    assert records.described(TrainingInfo(resource)).gpus == gpus
+
+
 def test_gpus_of_a_scaled_training_are_unknown():
     resource = resource_of(FIRST)
     pod_settings.trainer_of(resource)["resources"] = {"limits": {"nvidia.com/gpu": 8}}

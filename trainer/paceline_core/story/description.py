@@ -123,7 +123,7 @@ def gpus_of(resource: Mapping[str, Any], spec: TrainingSpec) -> int | None:
     if (resource.get("status") or {}).get("scalings"):
         return None
     with suppress(ValueError):
-        if not any(pod_template.claims_devices(container) for container, _ in containers):
+        if not any(pod_template.claims_devices(each) and not pod_template.gpus(each) for each, _ in containers):
             return sum(pod_template.gpus(container) * pods for container, pods in containers)
     return None
 

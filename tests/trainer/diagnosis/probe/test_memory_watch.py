@@ -47,6 +47,22 @@ def test_room_ends_at_the_nearest_limit_and_includes_the_page_cache(
     assert cgroups.MemoryLimits(tmp_path).room() == room
 
 
+def test_growth_is_urgent_near_the_limit_of_the_process_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_urgent(limit):
+        limits = {memory_watch.resource.RLIMIT_DATA: limit}
+        monkeypatch.setattr(memory_watch.resource, "getrlimit", lambda kind: (limits.get(kind, -1), -1))
+        watch = MemoryWatch(CPU, tmp_path)
+        for seconds in range(0, 60, 2):
+            size = 900_000 + 10_000 * seconds
+            (tmp_path / "proc/self/status").write_text(f"RssAnon: {size} kB\nVmData: {size} kB\n")
+            watch.read((), seconds)
+        return any(each.is_urgent for each in watch.status.growth)
+
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/meminfo").write_text("MemAvailable: 900000000 kB\n")
+    assert (is_urgent(1_600_000 << 10), is_urgent(-1)) == (True, False)
+
+
 def test_memory_is_unknown_without_proc(tmp_path: Path) -> None:
     watch = MemoryWatch(CPU, tmp_path)
     assert (watch.read((), 1), watch.status) == (False, None)
