@@ -250,6 +250,30 @@ def test_top_web_serves_the_page_through_a_port_forward(watched: Watched) -> Non
         assert f"worker-{SLOW} makes the others wait" in page
 
 
+ASKS_FOR_THE_END = """
+import contextlib, sys, time, urllib.request
+page = ""
+while not page:
+    with contextlib.suppress(OSError):
+        page = urllib.request.urlopen(sys.argv[1] + "ended", timeout=5).read().decode()
+    time.sleep(1)
+print(page)
+"""
+
+
+@pytest.mark.sweep
+def test_top_web_gives_an_open_page_the_end_of_the_training(trainings) -> None:
+    script = COMPUTES.replace("while True:", "for _ in range(250):")
+    trainings.apply(training("ends", ["python", "-c", script], workers=1))
+    wait_for(lambda: trainings.status("ends").get("step"), "its first steps")
+    command = inside(sys.executable, "-P", "-m", "paceline.cli", "top", "--web", "ends", "-n", trainings.namespace)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as forwarding:
+        _, address, *_ = forwarding.stdout.readline().split()
+        page = subprocess.check_output(inside(sys.executable, "-c", ASKS_FOR_THE_END, address), text=True, timeout=180)
+        assert "has ended: Succeeded" in forwarding.stdout.read()
+    assert "<p>Succeeded.</p>" in page
+
+
 def test_rules_are_healthy_and_record_series(watched: Watched) -> None:
     rules = [rule for group in watched.api.get("rules")["groups"] for rule in group["rules"]]
     assert [rule for rule in rules if rule["health"] != "ok"] == []

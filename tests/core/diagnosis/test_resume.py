@@ -74,5 +74,5 @@ def test_start_is_judged_by_the_best_evidence(evidence, earlier, expected):
 def test_warning_has_the_lost_work_and_the_frameworks_cure(framework, cure):
     start = StartEvidence("second", "initial", framework, framework_step=0)
     (warning,) = resume.warnings(start, resume.judge(start, UNSAVED), UNSAVED, last_step=101)
-    assert "lost 101 steps (3 min of training). No save of it was seen" in warning.message
+    assert "lost 101 steps (3.4 min of training). No save of it was seen" in warning.message
     assert cure in warning.message

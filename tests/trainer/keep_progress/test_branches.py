@@ -100,6 +100,12 @@ def test_trainer_branch_with_more_steps_equals_a_longer_run(trainer):
     torch.testing.assert_close(own, expected, rtol=0, atol=0)
 
 
+def test_resume_with_other_settings_points_to_a_branch(trainer):
+    trainer.run("short", "--max_steps 4")
+    output = trainer.run("again", "--max_steps 4 --learning_rate 0.1", "--resume runs/short")
+    assert "use --branch instead of --resume" in output
+
+
 def test_trainer_branch_with_another_batch_size_begins_the_next_epoch(trainer):
     output = trainer.run("larger", "--max_steps 9 --per_device_train_batch_size 4", "--branch runs/first@4")
     assert "so the next epoch begins" in output

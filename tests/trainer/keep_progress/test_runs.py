@@ -33,7 +33,7 @@ def test_stop_of_one_pod_loses_no_step(tmp_path, name):
     assert re.search(r"saved at step \d, and lost no step", job.describe())
     if name == "trainer":  # The first call has ended, and makes no further step from its last checkpoint.
         assert job.steps(call=1) == list(range(1, 13))
-    assert not (job.folder / "run/progress").exists()
+    assert not list(job.folder.glob("run/progress/*/*/*/checkpoint*")), "a success deletes Paceline's own saves"
     if name == "handler":
         assert (job.folder / "exported").read_text() == "0\n0\n"
 

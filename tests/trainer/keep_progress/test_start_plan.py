@@ -37,12 +37,12 @@ class Starts:
         )
         return self.plan.step
 
-    def save(self, step, is_last=False, later=()):
+    def save(self, step, is_last=False, later=(), is_own=False):
         self.saves += 1
         folder = Path(self.plan.call, f"{step}-{self.plan.token}-{self.saves:06}")
         folder.mkdir()
         saves.part_of(folder, 0).write_text("part")
-        checkpoint = self.folder / f"out/checkpoint-{step}"
+        checkpoint = folder / "checkpoint" if is_own else self.folder / f"out/checkpoint-{step}"
         checkpoint.write_text(f"{step:03}")
         saves.commit(folder, step, is_last, checkpoint, later)
         return folder
@@ -133,19 +133,28 @@ def test_rejected_save_and_half_written_record_are_passed_over(starts):
 def test_two_good_saves_are_kept_without_a_rename(starts, monkeypatch):
     for name in ("rename", "replace"):
         monkeypatch.setattr(f"os.{name}", lambda *_: pytest.fail("a mounted bucket may refuse to rename"))
-    folders = [starts.save(step) for step in (1, 2, 3)]
+    folders = [starts.save(step, is_own=True) for step in (1, 2, 3)]
     saves.reject(folders[2], "it does not load")
-    folders.append(starts.save(4))
+    folders.append(starts.save(4, is_own=True))
     assert [each.exists() for each in folders] == [False, True, False, True]
 
 
+def test_save_of_a_checkpoint_of_the_script_stays_as_long_as_that_does(starts):
+    folders = [starts.save(step) for step in (1, 2, 3)]
+    (starts.folder / "out/checkpoint-2").unlink()
+    folders += [starts.save(step, is_own=True) for step in (4, 5)]
+    assert [each.exists() for each in folders] == [True, False, True, True, True]
+    saves.note_success(folders[0].parents[1], "first", 0, 1)
+    assert [each.exists() for each in folders] == [True, False, True, False, False]
+
+
 def test_saves_are_deleted_once_all_workers_of_one_attempt_have_succeeded(starts):
-    folder = starts.save(1).parents[1]
+    folder = starts.save(1, is_own=True).parents[1]
     saves.note_success(folder, "first", 0, 2)
     saves.note_success(folder, "second", 1, 2)
     assert folder.exists()
     saves.note_success(folder, "second", 0, 2)
-    assert (folder.exists(), (starts.folder / "out/checkpoint-1").exists()) == (False, True)
+    assert not folder.exists()
 
 
 def test_every_attempt_in_a_pod_finds_the_same_folder(tmp_path, monkeypatch):

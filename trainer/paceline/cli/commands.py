@@ -20,6 +20,7 @@ from paceline.base.terminal import slow_work, standard_streams
 from paceline.base.terminal.text import printable
 from paceline.cli import cluster_options, observe_command, project_defaults, script_options
 from paceline.cli.overview import OverviewParser
+from paceline_core.diagnosis.script_progress import CONTINUES_RUN
 from paceline_core.errors import SpecError
 from paceline_core.lifecycle.timeouts import Timeouts
 from paceline_core.manifest import validation
@@ -315,7 +316,7 @@ def _run(options: argparse.Namespace) -> int:
         is_typed=bool(options.words),
     )
     if kept_run:
-        request = replace(request, run_id=kept_run, continued=Path(options.resume))
+        request = replace(request, run_id=kept_run, continued=Path(options.resume), extra={CONTINUES_RUN: "1"})
     try:
         on_lost = lambda error: standard_streams.say(f"{error}; the run's files are in {printable(str(folder))}")  # noqa: E731
         with as_spec_errors(), in_background(on_lost):

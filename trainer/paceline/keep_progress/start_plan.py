@@ -83,8 +83,9 @@ def _plan(settings: StopSettings, position: int, call: CallDescription) -> Start
         old := released_checkpoints.newest(call.outputs, settings.run_id, position, call.released_settings)
     ):
         return plan._replace(checkpoint=old.path, step=old.step, is_last=old.is_last)
+    instead = AS_ASKED if refused else f"{AS_ASKED}; to continue a run with other settings, use --branch"
     refused = refused or _other_unfinished_call(folder, own, settings.start)
-    return plan._replace(warning=NOT_RESUMED.format(**refused, instead=AS_ASKED) if refused else "")
+    return plan._replace(warning=NOT_RESUMED.format(**refused, instead=instead) if refused else "")
 
 
 def _other_unfinished_call(folder: Path, own: Identity, start: str) -> dict[str, Any] | None:
@@ -93,6 +94,6 @@ def _other_unfinished_call(folder: Path, own: Identity, start: str) -> dict[str,
         found = saves.of_call(call)
         different = own.differences(Identity(*call.name.split("-")[:-1]))
         if found and different and not found[0].record.is_last and not (call / f"began-{start}").exists():
-            reason = f"that training had other {' and '.join(PARTS[each] for each in different)} (see --branch)"
+            reason = f"that training had other {' and '.join(PARTS[each] for each in different)}"
             return {"step": found[0].record.step, "reason": reason}
     return None

@@ -97,7 +97,8 @@ def finding(loss: LostTime, period: Period) -> Finding:
     seen = Seen(replace(loss, kind=kind), min(1.0, per_step / step), step, line, own)
     advice, gain = remedies.advice(seen)
     evidence += statements.first(REASONS, seen)
-    if loss.slowdown and not math.isclose(loss.slowdown.after - loss.slowdown.before, per_step, rel_tol=SAME_TIME):
+    grown = loss.slowdown
+    if grown and not grown.is_steady and not math.isclose(grown.after - grown.before, per_step, rel_tol=SAME_TIME):
         evidence += f"; over all these steps, it costs {duration(per_step)} of a mean step of {duration(step)}"
     if line is not None:
         share = min(seen.cost, seconds / step)

@@ -12,7 +12,7 @@ def duration(seconds: float | None) -> str:
     if seconds < 120:
         return f"{seconds:.1f} s"
     if seconds < 600:
-        return f"{seconds / 60:.1f} min"
+        return f"{seconds / 60:.2g} min"
     if seconds < 7200:
         return f"{seconds / 60:.0f} min"
     return f"{seconds / 3600:.1f} h"

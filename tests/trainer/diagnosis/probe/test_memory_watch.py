@@ -1,6 +1,7 @@
 """A worker's memory is measured by part, and reaches /status, the warnings and the metrics."""
 
 import mmap
+import resource
 import sys
 from dataclasses import replace
 from itertools import count
@@ -49,8 +50,8 @@ def test_room_ends_at_the_nearest_limit_and_includes_the_page_cache(
 
 def test_growth_is_urgent_near_the_limit_of_the_process_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_urgent(limit):
-        limits = {memory_watch.resource.RLIMIT_DATA: limit}
-        monkeypatch.setattr(memory_watch.resource, "getrlimit", lambda kind: (limits.get(kind, -1), -1))
+        limits = {resource.RLIMIT_DATA: limit}
+        monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits.get(kind, resource.RLIM_INFINITY),) * 2)
         watch = MemoryWatch(CPU, tmp_path)
         for seconds in range(0, 60, 2):
             size = 900_000 + 10_000 * seconds
@@ -60,7 +61,7 @@ def test_growth_is_urgent_near_the_limit_of_the_process_itself(tmp_path: Path, m
 
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/meminfo").write_text("MemAvailable: 900000000 kB\n")
-    assert (is_urgent(1_600_000 << 10), is_urgent(-1)) == (True, False)
+    assert (is_urgent(1_600_000 << 10), is_urgent(resource.RLIM_INFINITY)) == (True, False)
 
 
 def test_memory_is_unknown_without_proc(tmp_path: Path) -> None:

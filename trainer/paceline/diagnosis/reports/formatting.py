@@ -74,7 +74,7 @@ def _by_optimizer(values: Sequence[tuple[int, float | None]], formatter: Callabl
 
 def time_left(seconds: float) -> str:
     """Format the estimated remaining time, coarsely rounded."""
-    return f"about {duration(seconds) if seconds >= 120 else f'{max(1, round(seconds))} s'} left"
+    return f"about {duration(round(seconds / 60) * 60) if seconds >= 120 else f'{max(1, round(seconds))} s'} left"
 
 
 def size(spec: TrainingSpec) -> str:
