@@ -18,7 +18,8 @@ from paceline.cli.resume_check.comparison import (
 )
 from paceline.cli.resume_check.kept_progress import MIRROR, KeptProgressCheck
 from paceline.cli.resume_check.trials import LONGEST, TrialRun, Trials
-from paceline.launch.local.preflight import SAVES, Request
+from paceline.launch.local.preflight import Request
+from paceline.launch.local.run_options import SAVES
 from paceline.training.checkpoint.storage.checkpoint_folder import FOLDER, Folder
 from paceline.training.checkpoint.storage.location import CheckpointLocation
 from paceline.training.recovery.check_files import UNCALLED_HOOKS, CheckPlan

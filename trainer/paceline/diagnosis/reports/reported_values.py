@@ -24,7 +24,7 @@ def section(facts: Facts) -> Section | None:
 
 def charts(names: Sequence[str], runs: Mapping[tuple[str, str], ReportedCurves]) -> list[Chart]:
     """Return a chart for each of the first names that has a curve. `runs` is keyed by each line's label and style."""
-    found = []
+    found: list[Chart] = []
     for name in names:
         lines = [Line(*key, points) for key, curves in runs.items() if (points := _points(curves, name))]
         points = [point for line in lines for point in line.points]
