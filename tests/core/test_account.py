@@ -44,9 +44,14 @@ class Training:
         for _ in range(steps):
             self.now += 1
             self.step += 1
-            self.goodput.trained(self.now, {Loss.STRAGGLER: 0.1, Loss.DATA: 0.2})
+            if self.step % 3 == 0:  # The goodput lags behind the steps.
+                self.catch_up()
             self.report()
+        self.catch_up()
         self.spans[-1] = Span(self.spans[-1].start, self.now, self.spans[-1].first_step, self.step)
+
+    def catch_up(self):
+        self.goodput.trained(self.now, {Loss.STRAGGLER: 0.1, Loss.DATA: 0.2})
 
     def report(self, outage=0.0):
         progress = AttemptProgress(

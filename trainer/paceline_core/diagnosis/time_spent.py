@@ -39,9 +39,12 @@ class TimeSpent:
     ) -> Self:
         """Return the report of a start whose time between its first and last step is divided as in `goodput`."""
         shares = {reason: part for reason, part in (_seconds(goodput) or {}).items() if reason != Loss.SHUTDOWN}
-        known = sum(shares.values())
         total = round(progress.seconds, 3)
-        seconds = {reason: round(total * part / known, 3) for reason, part in shares.items()}
+        # The goodput lags behind the steps. An outage is no share of the steps since then, so it is not scaled.
+        outage = min(total, shares.pop(Loss.RESTART, 0.0))
+        known = sum(shares.values())
+        seconds = {reason: round((total - outage) * part / known, 3) for reason, part in shares.items()}
+        seconds |= {str(Loss.RESTART): outage} if outage else {}
         largest = max(seconds, key=seconds.__getitem__, default=PRODUCTIVE)
         seconds[largest] = round(seconds.get(largest, 0.0) + total - sum(seconds.values()), 3)
         return cls(seconds, progress, at, attempt)

@@ -264,9 +264,10 @@ def test_browser_shows_slow_and_lost_workers(tmp_path: Path, mode: str) -> None:
 
 ENDING = """
 import os, time, torch, paceline
+torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 model, optimizer = paceline.distribute(model, torch.optim.SGD(model.parameters(), lr=0.01))
-for _, rows in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.randn(60, 4))), 100_000):
+for step, rows in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.randn(60, 4))), 100_000):
     optimizer.zero_grad()
     model(rows).square().mean().backward()
     time.sleep(0.03)
@@ -274,7 +275,7 @@ for _, rows in paceline.steps(paceline.shard(torch.utils.data.DataLoader(torch.r
     paceline.report(**{"<b>eval_loss</b>": 1.5})
     if os.path.exists("fail"):
         raise paceline.UsageError("it was asked to")
-    if any(paceline.all_gather(os.path.exists("end"))):
+    if os.path.exists("end") and str(step) == open("end").read():
         break
 """
 
@@ -304,7 +305,7 @@ def test_browser_follows_an_incident_and_shows_the_end(tmp_path: Path, file: str
 
         page.locator("h1").dblclick(position={"x": 10, "y": 10})
         expect(page.locator("#paused")).to_be_in_viewport()
-        (tmp_path / file).touch()
+        (tmp_path / file).write_text(str(Run(tmp_path / "run").snapshot().status.version + 200))
         expect(page.locator(".headline")).to_contain_text(f"{phase} after", timeout=60_000)
         expect(page.locator("#paused")).to_be_hidden()
         expect(page.locator("#away")).to_be_hidden()

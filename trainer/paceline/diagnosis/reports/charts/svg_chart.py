@@ -277,7 +277,7 @@ def of_elements(
     caption: str, kind: str, height: float, elements: Sequence[str], legend: Sequence[tuple[str, str]]
 ) -> Chart:
     """Return a chart of SVG elements whose text is escaped. `kind` is its CSS class."""
-    head = f'<svg class="{kind}" height="{height:g}" overflow="visible" role="img" aria-label="{escape(caption)}">'
+    head = f'<svg class="{kind}" height="{height:g}" overflow="visible" role="group" aria-label="{escape(caption)}">'
     return Chart(caption, Markup(f"{head}{''.join(elements)}</svg>"), legend)  # All text in the SVG is already escaped.
 
 
