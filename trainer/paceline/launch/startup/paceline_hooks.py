@@ -43,6 +43,7 @@ import paceline_runtime  # type: ignore[import-not-found]  # It is next to this 
 
 if TYPE_CHECKING:
     Run = Callable[[ModuleType], None]
+    Hook = Callable[[Run, ModuleType], None]  # It must execute the module, by calling the function that it gets.
 
 TORCH = "torch"
 DDP = "torch.nn.parallel.distributed"  # torch imports this itself, after its rendezvous module.
@@ -68,7 +69,7 @@ LAUNCHER = re.compile(
 class _Finder(MetaPathFinder):
     """A finder that locates the given modules normally and wraps the execution of each in its own hook."""
 
-    def __init__(self, ways: dict[str, Callable[[Run], Run]]) -> None:
+    def __init__(self, ways: dict[str, Hook]) -> None:
         self._ways = ways
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -86,7 +87,7 @@ class _Finder(MetaPathFinder):
         hook = self._ways.pop(name, None)
         if not self._ways and self in sys.meta_path:
             sys.meta_path.remove(self)
-        (run if hook is None else hook(run))(module)
+        (run if hook is None else partial(hook, run))(module)
 
 
 class _LibraryFinder(_Finder):
@@ -147,37 +148,30 @@ class _CpuDefault(MetaPathFinder):
         return "LOCAL_RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"  # A launcher has started it.
 
 
-def _allowing_deepspeed(run: Run) -> Run:
+def _allowing_deepspeed(run: Run, module: ModuleType) -> None:
     """Wrap the import of `accelerate.state`, which ignores a script's DeepSpeed while ACCELERATE_USE_CPU is set."""
+    run(module)
+    original_init = module.AcceleratorState.__init__
 
-    def exec_module(module: ModuleType) -> None:
+    @wraps(original_init)
+    def init(*arguments: Any, **keywords: Any) -> None:
+        if os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true":
+            os.environ.pop(USE_CPU, None)
+        original_init(*arguments, **keywords)
+
+    module.AcceleratorState.__init__ = init
+
+
+def _without_collecting(run: Run, module: ModuleType) -> None:
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
         run(module)
-        original_init = module.AcceleratorState.__init__
-
-        @wraps(original_init)
-        def init(*arguments: Any, **keywords: Any) -> None:
-            if os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true":
-                os.environ.pop(USE_CPU, None)
-            original_init(*arguments, **keywords)
-
-        module.AcceleratorState.__init__ = init
-
-    return exec_module
-
-
-def _without_collecting(run: Run) -> Run:
-    def exec_module(module: ModuleType) -> None:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            run(module)
-            _adapt_to_version(str(getattr(module, "__version__", "")))
-            gc.freeze()
-        finally:
-            if was_enabled:
-                gc.enable()
-
-    return exec_module
+        _adapt_to_version(str(getattr(module, "__version__", "")))
+        gc.freeze()
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _adapt_to_version(version: str) -> None:
@@ -197,110 +191,94 @@ def _adapt_to_version(version: str) -> None:
         print(f"paceline warning: {versions.untested_warning(version)}", file=sys.stderr)
 
 
-def _with_our_rendezvous(run: Run) -> Run:
-    def exec_module(module: ModuleType) -> None:
-        run(module)
-        if IN_RING:
-            _measure(module.DistributedDataParallel, _training)
-            _allow_init_after_distribute(sys.modules["torch.distributed"])
-            _outlast_stall_limit(sys.modules["torch.distributed.distributed_c10d"])
-        # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
-        handlers = getattr(sys.modules["torch.distributed.rendezvous"], "_rendezvous_handlers", None)
-        if handlers is None:
-            print("paceline: this torch has no _rendezvous_handlers, so DDP scripts cannot join", file=sys.stderr)
-        else:
-            handlers["env"] = partial(_rendezvous, handlers["env"])
-            handlers["tcp"] = partial(_rendezvous, handlers["tcp"])
-
-    return exec_module
+def _with_our_rendezvous(run: Run, module: ModuleType) -> None:
+    run(module)
+    if IN_RING:
+        _measure(module.DistributedDataParallel, _training)
+        _allow_init_after_distribute(sys.modules["torch.distributed"])
+        _outlast_stall_limit(sys.modules["torch.distributed.distributed_c10d"])
+    # Use sys.modules, because the attribute `torch.distributed.rendezvous` is a function.
+    handlers = getattr(sys.modules["torch.distributed.rendezvous"], "_rendezvous_handlers", None)
+    if handlers is None:
+        print("paceline: this torch has no _rendezvous_handlers, so DDP scripts cannot join", file=sys.stderr)
+    else:
+        handlers["env"] = partial(_rendezvous, handlers["env"])
+        handlers["tcp"] = partial(_rendezvous, handlers["tcp"])
 
 
-def _alone_without_a_group(run: Run) -> Run:
+def _alone_without_a_group(run: Run, module: ModuleType) -> None:
     """Wrap the import of `accelerate.state` so that Accelerate does not create a process group.
 
     Without RANK, LOCAL_RANK only selects a GPU, so it is hidden while `PartialState` initializes.
     """
+    run(module)
+    original_init = module.PartialState.__init__
 
-    def exec_module(module: ModuleType) -> None:
-        run(module)
-        original_init = module.PartialState.__init__
-
-        @wraps(original_init)
-        def init(*arguments: Any, **keywords: Any) -> None:
-            hidden = None if "RANK" in os.environ else os.environ.pop("LOCAL_RANK", None)  # Integrations set RANK.
-            try:
-                original_init(*arguments, **keywords)
-            finally:
-                if hidden is not None:
-                    os.environ["LOCAL_RANK"] = hidden
-
-        module.PartialState.__init__ = init
-
-    return exec_module
-
-
-def _with_watched_sync(run: Run) -> Run:
-    def exec_module(module: ModuleType) -> None:
-        run(module)
-        original_sync = module.Metric.sync
-
-        @wraps(original_sync)
-        def sync(self: Any, *arguments: Any, **keywords: Any) -> Any:
-            # compute() passes `should_sync` by name. It is False for the value of one batch.
-            launch = keywords.get("should_sync") and "paceline" in sys.modules and sys.modules["paceline"]._launch()
-            if not launch:
-                return original_sync(self, *arguments, **keywords)
-            from paceline.training.worker.metric_sync import watched
-
-            is_available = keywords.get("distributed_available") or getattr(self, "distributed_available_fn", None)
-            with watched(launch, type(self).__name__, is_available is None or is_available()):
-                return original_sync(self, *arguments, **keywords)
-
-        module.Metric.sync = sync
-
-    return exec_module
-
-
-def _with_known_stage(run: Run) -> Run:
-    def exec_module(module: ModuleType) -> None:
-        run(module)
+    @wraps(original_init)
+    def init(*arguments: Any, **keywords: Any) -> None:
+        hidden = None if "RANK" in os.environ else os.environ.pop("LOCAL_RANK", None)  # Integrations set RANK.
         try:
-            stage_class = importlib.import_module("pkgutil").resolve_name(STAGE)
-        except (ImportError, AttributeError):
-            missing = f"torch {sys.modules[TORCH].__version__} has no {STAGE.replace(':', '.')}"
-            print(f"paceline: {missing}, so {NO_STAGES}", file=sys.stderr)
-            return
-        original_init = stage_class.__init__
+            original_init(*arguments, **keywords)
+        finally:
+            if hidden is not None:
+                os.environ["LOCAL_RANK"] = hidden
 
-        @wraps(original_init)
-        def init(self: Any, *arguments: Any, **keywords: Any) -> None:
-            original_init(self, *arguments, **keywords)
-            if (worker := _training() if _joining else observed_rank()) is not None:
-                with _own_packages():
-                    from paceline.base._torch import compat
-
-                # One rank may hold several stages, so their own indexes are not used.
-                worker.machine.set_stage(compat.attribute(self, "group_rank", NO_STAGES, 0))
-
-        stage_class.__init__ = init
-
-    return exec_module
+    module.PartialState.__init__ = init
 
 
-def _with_observation(run: Run) -> Run:
-    def exec_module(module: ModuleType) -> None:
-        paceline_probe_file.write("")
-        run(module)
-        try:
+def _with_watched_sync(run: Run, module: ModuleType) -> None:
+    run(module)
+    original_sync = module.Metric.sync
+
+    @wraps(original_sync)
+    def sync(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        # compute() passes `should_sync` by name. It is False for the value of one batch.
+        launch = keywords.get("should_sync") and "paceline" in sys.modules and sys.modules["paceline"]._launch()
+        if not launch:
+            return original_sync(self, *arguments, **keywords)
+        from paceline.training.worker.metric_sync import watched
+
+        is_available = keywords.get("distributed_available") or getattr(self, "distributed_available_fn", None)
+        with watched(launch, type(self).__name__, is_available is None or is_available()):
+            return original_sync(self, *arguments, **keywords)
+
+    module.Metric.sync = sync
+
+
+def _with_known_stage(run: Run, module: ModuleType) -> None:
+    run(module)
+    try:
+        stage_class = importlib.import_module("pkgutil").resolve_name(STAGE)
+    except (ImportError, AttributeError):
+        missing = f"torch {sys.modules[TORCH].__version__} has no {STAGE.replace(':', '.')}"
+        print(f"paceline: {missing}, so {NO_STAGES}", file=sys.stderr)
+        return
+    original_init = stage_class.__init__
+
+    @wraps(original_init)
+    def init(self: Any, *arguments: Any, **keywords: Any) -> None:
+        original_init(self, *arguments, **keywords)
+        if (worker := _training() if _joining else observed_rank()) is not None:
             with _own_packages():
-                _start_probe(module)
-        except Exception as error:
-            paceline_probe_file.report(paceline_probe_file.BROKEN.format(error))
+                from paceline.base._torch import compat
 
-    return exec_module
+            # One rank may hold several stages, so their own indexes are not used.
+            worker.machine.set_stage(compat.attribute(self, "group_rank", NO_STAGES, 0))
+
+    stage_class.__init__ = init
 
 
-def _keep_progress(ways: dict[str, Callable[[Run], Run]]) -> None:
+def _with_observation(run: Run, module: ModuleType) -> None:
+    paceline_probe_file.write("")
+    run(module)
+    try:
+        with _own_packages():
+            _start_probe(module)
+    except Exception as error:
+        paceline_probe_file.report(paceline_probe_file.BROKEN.format(error))
+
+
+def _keep_progress(ways: dict[str, Hook]) -> None:
     """Add the start of `paceline.keep_progress` to the hook for torch in `ways`, and watch for the frameworks.
 
     Their finder must exist before torch is imported, because a framework's own import may be what imports torch.
@@ -311,7 +289,7 @@ def _keep_progress(ways: dict[str, Callable[[Run], Run]]) -> None:
     importlib.import_module("random").seed(seed)
 
     def start(run: Run, module: ModuleType) -> None:
-        inner(run)(module)
+        inner(run, module)
         try:
             module.manual_seed(seed)
             with _own_packages():
@@ -334,9 +312,9 @@ def _keep_progress(ways: dict[str, Callable[[Run], Run]]) -> None:
         run(module)
         module.seed(seed)
 
-    ways[TORCH] = lambda run: partial(start, run)
-    libraries = dict.fromkeys((TRANSFORMERS, *LIGHTNING), lambda run: partial(patch, run))
-    sys.meta_path.insert(0, _LibraryFinder(libraries | {"numpy.random": lambda run: partial(seed_numpy, run)}))
+    ways[TORCH] = start
+    libraries: dict[str, Hook] = dict.fromkeys((TRANSFORMERS, *LIGHTNING), patch)
+    sys.meta_path.insert(0, _LibraryFinder(libraries | {"numpy.random": seed_numpy}))
 
 
 def _first_seed() -> int:
@@ -368,37 +346,31 @@ def _distributes() -> bool:
     return any(name.startswith("paceline.integrations.") for name in sys.modules) or _training().has_distributed
 
 
-def _with_whole_grace(run: Run) -> Run:
+def _with_whole_grace(run: Run, module: ModuleType) -> None:
     """Make torchrun wait for its ranks for the grace period after a signal, instead of killing them after 30 s.
 
     It does the same after a rank has failed, if another is writing a file.
 
     TORCH_ELASTIC_SHUTDOWN_TIMEOUT would also prolong its wait after a rank has crashed, and older releases lack it.
     """
+    run(module)
+    original = module.PContext.close
 
-    def exec_module(module: ModuleType) -> None:
-        run(module)
-        original = module.PContext.close
+    @wraps(original)
+    def close(self: Any, death_sig: Any = None, timeout: int = 30) -> None:
+        words = [*sys.argv, *os.environ]
+        is_set = any(re.match(r"(--|PET_|TORCH_ELASTIC_)shutdown[-_]timeout", word, re.IGNORECASE) for word in words)
+        with _own_packages():
+            from paceline.base.running_saves import WRITING, SaveLocks
 
-        @wraps(original)
-        def close(self: Any, death_sig: Any = None, timeout: int = 30) -> None:
-            words = [*sys.argv, *os.environ]
-            is_set = any(
-                re.match(r"(--|PET_|TORCH_ELASTIC_)shutdown[-_]timeout", word, re.IGNORECASE) for word in words
-            )
-            with _own_packages():
-                from paceline.base.running_saves import WRITING, SaveLocks
+        may_save = isinstance(sys.exc_info()[1], module.SignalException) or SaveLocks(os.environ).is_held(WRITING)
+        if may_save and timeout == 30 and not is_set:
+            timeout = max(timeout, int(float(os.environ["PACELINE_GRACE"])))
+        original(self, death_sig, timeout)
+        if _is_torchrun():  # Its last garbage collection would delay a restart by 0.4 s, and finalize nothing.
+            atexit.register(gc.freeze)
 
-            may_save = isinstance(sys.exc_info()[1], module.SignalException) or SaveLocks(os.environ).is_held(WRITING)
-            if may_save and timeout == 30 and not is_set:
-                timeout = max(timeout, int(float(os.environ["PACELINE_GRACE"])))
-            original(self, death_sig, timeout)
-            if _is_torchrun():  # Its last garbage collection would delay a restart by 0.4 s, and finalize nothing.
-                atexit.register(gc.freeze)
-
-        module.PContext.close = close
-
-    return exec_module
+    module.PContext.close = close
 
 
 def _is_torchrun() -> bool:
@@ -633,7 +605,7 @@ if os.environ.get("PACELINE_ROLE") == "worker" and sys.version_info >= (3, 10): 
 
     _replace_launcher()
     _sample_start()
-    ways: dict[str, Callable[[Run], Run]] = {TORCH: _without_collecting}
+    ways: dict[str, Hook] = {TORCH: _without_collecting}
     if KEEP_PROGRESS in os.environ:
         _keep_progress(ways)
     # An elastic agent that the script starts itself has its own run ID and rendezvous.
@@ -652,7 +624,7 @@ elif "PACELINE_OBSERVE" in os.environ and "PACELINE_ROLE" not in os.environ:
     ways = {TORCH: _with_observation}
     if KEEP_PROGRESS in os.environ:
         _keep_progress(ways)
-    libraries: dict[str, Callable[[Run], Run]] = {PIPELINE: _with_known_stage}
+    libraries: dict[str, Hook] = {PIPELINE: _with_known_stage}
     if "PACELINE_GRACE" in os.environ:
         libraries[ELASTIC] = _with_whole_grace
         sys.meta_path.insert(0, _CpuDefault(may_distribute=False))

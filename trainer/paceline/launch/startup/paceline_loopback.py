@@ -16,16 +16,12 @@ POSITIONAL = ("host_name", "port", "world_size", "is_master", "timeout", "wait_f
 LISTENER = "master_listen_fd"
 
 
-def with_private_stores(run: Callable[[ModuleType], None]) -> Callable[[ModuleType], None]:
+def with_private_stores(run: Callable[[ModuleType], None], module: ModuleType) -> None:
     """Wrap the import of `torch.distributed`, so that its stores listen and connect on the loopback interface."""
-
-    def exec_module(module: ModuleType) -> None:
-        run(module)
-        store_class = getattr(module, "TCPStore", None)
-        if store_class is not None and LISTENER in store_class.__init__.__doc__:  # torch 2.0 takes no socket.
-            store_class.__init__ = _on_loopback(store_class.__init__)
-
-    return exec_module
+    run(module)
+    store_class = getattr(module, "TCPStore", None)
+    if store_class is not None and LISTENER in store_class.__init__.__doc__:  # torch 2.0 takes no socket.
+        store_class.__init__ = _on_loopback(store_class.__init__)
 
 
 def _on_loopback(original: Callable[..., None]) -> Callable[..., None]:
