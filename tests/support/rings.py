@@ -22,7 +22,7 @@ from paceline.training.backends.all_reduce.bucket_policy import BucketPolicy
 from paceline.training.backends.all_reduce.direct_sum import connect
 from paceline.training.backends.all_reduce.process_group import RingGroup
 from paceline.training.backends.all_reduce.ring_links import connect_links
-from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer, make_ring_optimizer
+from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer
 from paceline.training.backends.all_reduce.stream_ring import StreamRing
 from paceline.training.model.description import describe
 from paceline_core.spec import Gradients
@@ -54,7 +54,7 @@ class Worker:
             model, trained_parameters(optimizer)[0].device, self.clock, InjectedDelay(None), self._begins(model)
         )
         policy = BucketPolicy.of(self._gradients, self.group.size())
-        ring_optimizer = make_ring_optimizer(
+        ring_optimizer = RingOptimizer(
             model, optimizer, names, self._known, self.group, self._gradients, policy, self, Waiting(phase_hooks)
         )
         self.pairs.append(ring_optimizer)

@@ -20,11 +20,7 @@ from paceline.training.backends.all_reduce.reducer import Reducer
 from paceline.training.backends.all_reduce.reduction_order import ReductionOrder
 from paceline.training.backends.all_reduce.repair.data_shares import DataShares
 from paceline.training.backends.all_reduce.repair.rebuild import RingRecovery
-from paceline.training.backends.all_reduce.ring_optimizer import (
-    RingOptimizer,
-    make_ring_optimizer,
-    with_sparse_gradients,
-)
+from paceline.training.backends.all_reduce.ring_optimizer import RingOptimizer, with_sparse_gradients
 from paceline.training.backends.all_reduce.save_checks import SaveChecks
 from paceline.training.backends.all_reduce.whole_state import WholeState
 from paceline.training.backends.all_reduce.worker_checkpoints import WorkerCheckpoints
@@ -173,7 +169,7 @@ class AllReduceBackend(RingBackend):
         if self._member.phase_hooks.device.type == "cpu":
             keep_freed_memory()
         waiting = self._member.waiting
-        group = make_ring_optimizer(
+        group = RingOptimizer(
             model,
             optimizer,
             names,

@@ -93,7 +93,7 @@ class Reducer:
         self._group = group
         self._waits = waits
         self._own = OwnProcess()
-        self.policy = policy
+        self._policy = policy
         self._overlap = overlap
         self._order = order
         self.passes = 0
@@ -319,7 +319,7 @@ class Reducer:
         dense = [p for p in trained if p not in self._sparse]
         self._buckets: list[DenseBucket | SparseBucket] = []  # Free the old buffers before new ones are allocated.
         self._buckets = [
-            *self.policy.buckets(dense, self._count, self._keeps),
+            *self._policy.buckets(dense, self._count, self._keeps),
             *(SparseBucket(p, self._count) for p in trained if p in self._sparse),
         ]
         self._configure_buckets()

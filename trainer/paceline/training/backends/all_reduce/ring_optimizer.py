@@ -35,25 +35,27 @@ class RingStepListener(Protocol):
         """Handle a non-finite mean gradient; `own` names a non-finite local one. May raise NotFinite."""
 
 
-@dataclass
+@dataclass(eq=False)
 class RingOptimizer:
     """One optimizer group in a ring. Before each update, it averages and clips gradients, and gets worker 0's buffers.
 
     `reducers` are all those that cover its parameters, its own first, because another optimizer may share some.
+
+    Creating it broadcasts worker 0's model, and starts reducing the parameters that no reducer in `reducer_of` covers.
+    A worker that `joins` a running ring gets the model during recovery instead.
     """
 
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
-    parameters: list[torch.Tensor]
     names: list[str]
-    reducers: Sequence[Reducer]
     reducer_of: dict[torch.Tensor, Reducer]  # Shared by all groups.
     process_group: Any
-    max_norm: float | None
+    gradients: Gradients
+    policy: BucketPolicy
     listener: RingStepListener
     waiting: Waiting
-    buffers: Buffers
-    checks_gradients: bool = False
+    joins: bool = False
+    order: ReductionOrder | None = None
     number: int = 0  # The number of its last step.
     reached: int = 0  # Steps up to this one were made without this process, and are replayed.
     calls_closures: bool = False
@@ -64,7 +66,21 @@ class RingOptimizer:
     is_replaceable: bool = False
 
     def __post_init__(self) -> None:
-        self.sent_bytes = sum(self.reducers[0].policy.sent_bytes(p) for p in self.parameters if p.requires_grad)
+        self.parameters = trained_parameters(self.optimizer)
+        device = self.parameters[0].device
+        if not self.joins:
+            spread([*self.parameters, *self.model.parameters(), *self.model.buffers()], self.process_group, device)
+        own = {p: name for p, name in zip(self.parameters, self.names, strict=True) if p not in self.reducer_of}
+        sparse = with_sparse_gradients(self.model)
+        overlap = self.gradients.overlap
+        reducer = Reducer(
+            list(own), list(own.values()), sparse, self.process_group, self.waiting, self.policy, overlap, self.order
+        )
+        self.reducer_of.update(dict.fromkeys(own, reducer))
+        self.reducers = list(dict.fromkeys([reducer, *(self.reducer_of[p] for p in self.parameters)]))
+        self.buffers = Buffers(self.model, self.process_group, device)
+        self.checks_gradients = self.gradients.on_non_finite.checks_gradients
+        self.sent_bytes = sum(self.policy.sent_bytes(p) for p in self.parameters if p.requires_grad)
         self.since_step = TensorWatcher.quick(self.parameters)
         self.start_counting()
         self._evaluates = False  # The current step has a closure.
@@ -184,8 +200,8 @@ class RingOptimizer:
                 raise UsageError(ADDED_LATE)
             self._adopt()
         self._seen = [reducer.settle(seen) for reducer, seen in zip(self.reducers, self._seen, strict=True)]
-        if self.max_norm is not None:
-            _clip(self.parameters, self.max_norm, getattr(self.optimizer, "grad_scale", None))
+        if self.gradients.max_norm is not None:
+            _clip(self.parameters, self.gradients.max_norm, getattr(self.optimizer, "grad_scale", None))
 
     def _adopt(self) -> None:
         """Include the parameter groups that were added since the last step, with worker 0's values."""
@@ -226,50 +242,6 @@ class RingOptimizer:
         self.process_group.allreduce([value], ReduceOp.SUM).wait()
         mean = value / self.process_group.size()
         return mean if isinstance(loss, torch.Tensor) else mean.item()
-
-
-def make_ring_optimizer(
-    model: torch.nn.Module,
-    optimizer: torch.optim.Optimizer,
-    names: Sequence[str],
-    reducer_of: dict[torch.Tensor, Reducer],
-    process_group: Any,
-    gradients: Gradients,
-    policy: BucketPolicy,
-    listener: RingStepListener,
-    waiting: Waiting,
-    joins: bool = False,
-    order: ReductionOrder | None = None,
-) -> RingOptimizer:
-    """Broadcast worker 0's model, and start reducing the parameters that no reducer in `reducer_of` covers.
-
-    A worker that `joins` a running ring gets the model during recovery instead.
-    """
-    parameters = trained_parameters(optimizer)
-    device = parameters[0].device
-    if not joins:
-        spread([*parameters, *model.parameters(), *model.buffers()], process_group, device)
-    own = {p: name for p, name in zip(parameters, names, strict=True) if p not in reducer_of}
-    sparse = with_sparse_gradients(model)
-    reducer = Reducer(list(own), list(own.values()), sparse, process_group, waiting, policy, gradients.overlap, order)
-    reducer_of.update(dict.fromkeys(own, reducer))
-    reducers = list(dict.fromkeys([reducer, *(reducer_of[p] for p in parameters)]))
-    buffers = Buffers(model, process_group, device)
-    most = gradients.max_norm
-    return RingOptimizer(
-        model,
-        optimizer,
-        parameters,
-        list(names),
-        reducers,
-        reducer_of,
-        process_group,
-        most,
-        listener,
-        waiting,
-        buffers,
-        gradients.on_non_finite.checks_gradients,
-    )
 
 
 def _clip(parameters: Iterable[torch.Tensor], most: float, scale: torch.Tensor | None) -> None:

@@ -52,10 +52,6 @@ class Push:
     touched: frozenset[int] = frozenset()  # Untrained tensors that changed on a non-authoritative worker.
     version: int = 0  # The parameter version that the worker had.
     weight: float = 1.0  # The gradient's relative weight in the mean.
-    local: int = 0  # The number of local steps in this push.
-    partial: bool = False  # The push was requested before the worker had made all its local steps.
-    last: bool = False  # The script makes no more steps.
-    late: bool = False  # The gradient was not sent, because it could only be rejected.
     rows: RowPush | None = None  # The gradients of embedding tables.
     changed_tables: frozenset[int] = frozenset()  # Tables that the script has changed.
     changed_rows: Sequence[RowPush] = ()  # Their new rows, from the lowest worker.
