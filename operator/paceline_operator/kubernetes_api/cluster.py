@@ -4,6 +4,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 from urllib.parse import quote
 
@@ -83,22 +84,8 @@ class Cluster:
 
     async def versions(self, namespace: str | None) -> tuple[dict[str, Listed], dict[str, Listed], int, int]:
         """Return all trainings and their pods by UID, optionally for one namespace, and both lists' versions."""
-        trainings = dict[str, Listed]()
-        pods = dict[str, Listed]()
-        of_trainings = 0
-        of_pods = 0
-        async for items, version in self._metadata(RESOURCE, labels.PLURAL, namespace):
-            of_trainings = version
-            for metadata in items:  # Work page by page, to avoid blocking the event loop.
-                trainings[metadata["uid"]] = Listed(
-                    Key(metadata["namespace"], metadata["name"]), int(metadata["resourceVersion"])
-                )
-        async for items, version in self._metadata("/api/v1", "pods", namespace, OF_TRAININGS):
-            of_pods = version
-            for metadata in items:
-                pods[metadata["uid"]] = Listed(
-                    Key(metadata["namespace"], labels.training_of(metadata)), int(metadata["resourceVersion"])
-                )
+        trainings, of_trainings = await _listed(self._metadata(RESOURCE, labels.PLURAL, namespace), itemgetter("name"))
+        pods, of_pods = await _listed(self._metadata("/api/v1", "pods", namespace, OF_TRAININGS), labels.training_of)
         return trainings, pods, of_trainings, of_pods
 
     async def owned_versions(self, namespace: str | None) -> dict[tuple[str, Key], str]:
@@ -308,3 +295,17 @@ def _extension_path(api_version: str, plural: str, namespace: str | None, name: 
 
 def _path(key: Key) -> str:
     return f"{RESOURCE}/namespaces/{key.namespace}/{labels.PLURAL}/{key.name}"
+
+
+async def _listed(
+    pages: AsyncIterator[tuple[list[Object], int]], training_of: Callable[[Object], str]
+) -> tuple[dict[str, Listed], int]:
+    """Return the objects of a list of metadata by their UIDs, and the list's resource version."""
+    found = dict[str, Listed]()
+    newest = 0
+    async for items, version in pages:
+        newest = version
+        for metadata in items:  # Work page by page, to avoid blocking the event loop.
+            key = Key(metadata["namespace"], training_of(metadata))
+            found[metadata["uid"]] = Listed(key, int(metadata["resourceVersion"]))
+    return found, newest

@@ -124,15 +124,10 @@ def _has_host_name(address: str) -> bool:
 def _channel(raw: socket.socket, tls: str | None, training: bytes, peer: str, timeout: float) -> Channel:
     secure = raw
     try:
-        secure = _client_side(raw, tls, peer)
+        if tls is not None:
+            secure = client_context(tls).wrap_socket(raw, server_hostname=host_name(peer))
         return Channel(secure, training, peer, timeout)
     except BaseException:
         secure.close()
         raw.close()
         raise
-
-
-def _client_side(raw: socket.socket, folder: str | None, peer: str) -> socket.socket:
-    if folder is None:
-        return raw
-    return client_context(folder).wrap_socket(raw, server_hostname=host_name(peer))

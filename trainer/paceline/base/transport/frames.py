@@ -221,9 +221,5 @@ def _finite(text: str) -> float:
     return value
 
 
-def _not_finite(text: str) -> float:
-    raise ValueError(text)
-
-
 ENCODER = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
-DECODER = json.JSONDecoder(parse_constant=_not_finite, parse_float=_finite)
+DECODER = json.JSONDecoder(parse_constant=_finite, parse_float=_finite)

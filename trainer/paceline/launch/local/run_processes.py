@@ -159,7 +159,7 @@ class RunProcesses:
             worker_timeout = min(worker_timeout, recovery.survivor_grace(self.spec))
             for held in filter(None, (replica.held for replica in self.replicas)):
                 held.cancel()
-        server_timeout = max(self.request.timeouts.server_exit, self._grace)
+        server_timeout = max(self.request.timeouts.server_exit, self.spec.grace_seconds)
         for is_worker, limit in ((True, worker_timeout), (False, server_timeout)):
             group = [r for r in self.replicas if r.is_worker is is_worker and r.code() is None]
             for replica in group:
@@ -167,7 +167,7 @@ class RunProcesses:
             began = time.monotonic()
             while not interrupts.twice() and any(r.is_left() for r in group):
                 is_saving = sum(replica.is_saving() for replica in group)
-                if time.monotonic() >= began + (max(limit, self._grace) if is_saving else limit):
+                if time.monotonic() >= began + (max(limit, self.spec.grace_seconds) if is_saving else limit):
                     break
                 time.sleep(0.05)
                 for replica in group:
@@ -192,11 +192,6 @@ class RunProcesses:
             killer.communicate()
         shutil.rmtree(self._private, ignore_errors=True)
         os.close(self._kept)
-
-    @property
-    def _grace(self) -> float:
-        """Return the grace period: the seconds that a process has after SIGTERM to save its progress."""
-        return self.spec.grace_seconds
 
     @property
     def _threads(self) -> int:
@@ -338,7 +333,7 @@ class RunProcesses:
             resume=request.resume.absolute if request.resume else None,
             slowdown=request.slow.get(ordinal) if role is Role.WORKER else None,
             started=None if self._incarnations[name] else self._began,
-            grace=self._grace,
+            grace=self.spec.grace_seconds,
             shares_gpu=self.shares_gpus,
             needs_dry_runs=request.needs_dry_runs,
             rendezvous=self._rendezvous,

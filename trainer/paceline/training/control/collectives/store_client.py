@@ -49,7 +49,7 @@ class StoreClient:
         self._launch = launch
         self._call_site = call_site
         self._connection = StoreConnection(launch, max(launch.start_limit, launch.step_limit), connect_timeout)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._own = OwnProcess()
         self._calls = 0
         self._here = "", -1  # The last call site, and the number of earlier calls there.
@@ -95,23 +95,19 @@ class StoreClient:
 
         A replacement of worker 0 gets the same value.
         """
-        with self._lock:
-            return self._ask(requests.FirstValue(name, value, waits_for))
+        return self._ask(requests.FirstValue(name, value, waits_for))
 
     def differs_from(self, name: str, text: str) -> int | None:
         """Return a worker that stored another text under this name, or None. This does not wait for the others."""
-        with self._lock:
-            return self._ask(requests.CompareText(name, text))
+        return self._ask(requests.CompareText(name, text))
 
     def declare_irreplaceable(self, reason: str) -> None:
         """Have the whole training restart if this worker is lost, even where the others could continue."""
-        with self._lock:
-            self._ask(requests.Irreplaceable(reason))
+        self._ask(requests.Irreplaceable(reason))
 
     def report_unused_gpu(self) -> None:
         """Have the training's status say that this worker trains on the CPU, although it was given a GPU."""
-        with self._lock:
-            self._ask(requests.GpuUnused())
+        self._ask(requests.GpuUnused())
 
     def ending(self, checkpoint: int, ends: bool) -> tuple[bool, int]:
         """Ask about the checkpoint that precedes an exit.
@@ -119,9 +115,8 @@ class StoreClient:
         Return whether the wait is over, and the step of the newest complete checkpoint, or 0. `checkpoint` is the step
         for which this worker has sent its snapshot. If that is 0 and `ends` is set, a checkpoint is requested.
         """
-        with self._lock:
-            state = self._ask(requests.AwaitCheckpoint(checkpoint, ends))
-            return state.over, state.saved
+        state = self._ask(requests.AwaitCheckpoint(checkpoint, ends))
+        return state.over, state.saved
 
     def close(self, leave: bool) -> None:
         """Close the connection. If `leave` is True, first report that this worker is done."""
@@ -139,4 +134,5 @@ class StoreClient:
                 "paceline.all_gather(), mean() and shard() must be called in the script's own process, not in a "
                 "DataLoader worker or another forked process"
             )
-        return self._connection.request(request)
+        with self._lock:
+            return self._connection.request(request)

@@ -25,7 +25,10 @@ class IncomingPush:
         self._lock = threading.Lock()
         # Each lock is held while its connection receives data.
         self.connection_locks = [threading.Lock() for _ in range(connections)]
-        self._key: Key = (-1, -1)
+        self._begin((-1, -1))
+
+    def _begin(self, key: Key) -> None:
+        self._key = key
         self._received: set[int] = set()
         self._committed: set[int] = set()
         self._complete = False
@@ -40,14 +43,7 @@ class IncomingPush:
             if key < self._key:
                 raise ProtocolError("outdated", f"step {key[1]} of incarnation {key[0]} has already finished")
             if key > self._key:
-                self._key = key
-                self._received = set()
-                self._committed = set()
-                self._complete = False
-                self.values = {}
-                self.state = b""
-                self.rows = None
-                self.changed_rows = {}
+                self._begin(key)
             return not self._complete
 
     def changed_values(self, bucket: int, shard: Shard) -> Bytes:
