@@ -7,6 +7,7 @@ import posixpath
 import stat
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ COMMIT_FILES = 2000  # A large index waits a second longer for each so many file
 HELD_FILES = 256  # The newest changed files stay open from the start of the pass.
 
 
+@dataclass(eq=False, repr=False)
 class UploadPass:
     """One scan of the working directory and the upload of its changes.
 
@@ -38,21 +40,14 @@ class UploadPass:
     `state` is the script's state, which the last index of the pass records. Temporary copies go to `scratch`.
     """
 
-    def __init__(
-        self,
-        sync: FileSync,
-        archive: PodArchive,
-        backlog: Backlog,
-        open_files: OpenFiles,
-        scratch: Path,
-        state: PodState,
-    ) -> None:
-        self._sync = sync
-        self._archive = archive
-        self._backlog = backlog
-        self._open_files = open_files
-        self._scratch = scratch
-        self._state = state
+    sync: FileSync
+    archive: PodArchive
+    backlog: Backlog
+    open_files: OpenFiles
+    scratch: Path
+    state: PodState
+
+    def __post_init__(self) -> None:
         self._changed: dict[str, ChangedFile] = {}  # The files that are not staged yet.
         self._held: dict[str, Captured] = {}
         self._obstacles: dict[str, Obstacle] = {}
@@ -64,7 +59,7 @@ class UploadPass:
 
         Return False if some are left for a later pass. Raises OSError or a PacelineError.
         """
-        archive = self._archive
+        archive = self.archive
         own_round = archive.next_round()
         try:
             gone = self._capture_changes()
@@ -79,15 +74,15 @@ class UploadPass:
             for captured in self._held.values():
                 captured.close()
         if is_complete:
-            self._sync.record_deletions(archive, gone)
-        if self._state is not PodState.RUNNING:
+            self.sync.record_deletions(archive, gone)
+        if self.state is not PodState.RUNNING:
             self._finish(saves)
             return True
-        if saves or gone or self._backlog.error:
+        if saves or gone or self.backlog.error:
             self._commit()
         if is_complete and archive.history.confirm(archive.finish_round(own_round), own_round + 1):
             self._commit()
-        self._backlog.end_pass(self._pending, self._obstacles, saves)
+        self.backlog.end_pass(self._pending, self._obstacles, saves)
         return is_complete and Obstacle.CHANGING not in self._obstacles.values()
 
     def _capture_changes(self) -> set[str]:
@@ -96,31 +91,31 @@ class UploadPass:
         While the script runs, the newest changed files are opened at once, so that they can still be read if the script
         deletes them.
         """
-        self._changed, gone = self._sync.changes()
-        if self._state is PodState.RUNNING and self._changed:
+        self._changed, gone = self.sync.changes()
+        if self.state is PodState.RUNNING and self._changed:
             for name in sorted(self._changed, key=lambda name: -self._changed[name].ctime_ns)[:HELD_FILES]:
                 if (captured := self._capture(name, may_copy=True)) is not None:
                     self._held[name] = captured
             # A captured file may announce others that the first look has missed.
             self._changed.clear()  # This frees the memory for the second look.
-            self._changed = self._sync.changes()[0]
+            self._changed = self.sync.changes()[0]
             self._changed |= {name: ChangedFile.of(each.status) for name, each in self._held.items()}
             self._obstacles = {name: each for name, each in self._obstacles.items() if name in self._changed}
-        self._backlog.begin_pass(self._changed)
+        self.backlog.begin_pass(self._changed)
         return gone - self._changed.keys()
 
     def _capture(self, name: str, may_copy: bool = False) -> Captured | None:
         """Open a file for upload. If it cannot be uploaded now, record the reason and return None."""
         try:
-            captured = Captured.of(self._sync.root / name)
+            captured = Captured.of(self.sync.root / name)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
             self._obstacles[name] = Obstacle.UNREADABLE if isinstance(error, PermissionError) else Obstacle.CHANGING
             return None
-        if self._state is PodState.SUCCEEDED:
+        if self.state is PodState.SUCCEEDED:
             return captured
-        obstacle = captured.obstacle(name, self._sync.copies.get(name), self._open_files)
-        needs_copy = may_copy and (captured.status.st_size <= PIECE or name in self._backlog.overtaken)
-        if obstacle is None and (not needs_copy or captured.copy_to(self._scratch)):
+        obstacle = captured.obstacle(name, self.sync.copies.get(name), self.open_files)
+        needs_copy = may_copy and (captured.status.st_size <= PIECE or name in self.backlog.overtaken)
+        if obstacle is None and (not needs_copy or captured.copy_to(self.scratch)):
             return captured
         captured.close()
         self._obstacles[name] = obstacle or Obstacle.CHANGING
@@ -128,7 +123,7 @@ class UploadPass:
 
     def _store_in_order(self, most_bytes: float) -> bool:
         sizes = {name: each.size for name, each in self._changed.items()}
-        progress = TransferLog("storing the working directory", sizes, is_announced=self._state is not PodState.RUNNING)
+        progress = TransferLog("storing the working directory", sizes, is_announced=self.state is not PodState.RUNNING)
         committed_at = time.monotonic()
         has_listed = False
         for batch in self._batches(sizes):
@@ -137,7 +132,7 @@ class UploadPass:
             most_bytes -= total
             if most_bytes < 0:
                 return False
-            due = committed_at + COMMIT_SECONDS + len(self._archive.history.files) / COMMIT_FILES
+            due = committed_at + COMMIT_SECONDS + len(self.archive.history.files) / COMMIT_FILES
             if has_listed and (total > BATCH_BYTES or time.monotonic() > due):
                 self._commit()
                 committed_at = time.monotonic()
@@ -165,12 +160,12 @@ class UploadPass:
         yield batch
 
     def _holds_back(self, name: str) -> bool:
-        is_changing = self._state is PodState.RUNNING and self._obstacles.get(name) is Obstacle.CHANGING
-        return is_changing and self._backlog.may_wait_for(self._pending[name])
+        is_changing = self.state is PodState.RUNNING and self._obstacles.get(name) is Obstacle.CHANGING
+        return is_changing and self.backlog.may_wait_for(self._pending[name])
 
     def _stage(self, name: str, progress: TransferLog) -> None:
         """Upload one file without adding it to the index yet. Skip it if an earlier pass uploaded this version."""
-        archive = self._archive
+        archive = self.archive
         found = self._changed.pop(name).version
         if name in self._obstacles or (name in archive.staged and archive.staged[name][0] == found):
             return
@@ -182,54 +177,54 @@ class UploadPass:
         finally:
             captured.close()
         if file is None:
-            self._backlog.overtaken.add(name)
+            self.backlog.overtaken.add(name)
             self._obstacles[name] = Obstacle.CHANGING
         else:
             archive.staged[name] = found, file
 
     def _upload(self, name: str, captured: Captured, progress: TransferLog) -> ResultFile | None:
         if captured.file is None:
-            return ResultFile("link", name, 0, "", self._archive.index.attempt, target=captured.target)
-        stored = self._sync.copies.get(name)
+            return ResultFile("link", name, 0, "", self.archive.index.attempt, target=captured.target)
+        stored = self.sync.copies.get(name)
         if stored is not None and captured.extends(stored):
             if stored.size == captured.status.st_size:
                 return stored
             self._appended.add(name)
-        return upload(self._archive, "files", name, captured, progress)
+        return upload(self.archive, "files", name, captured, progress)
 
     def _list(self, name: str) -> None:
         del self._pending[name]
         if name not in self._obstacles:
-            self._sync.record(self._archive, *self._archive.staged.pop(name), is_append=name in self._appended)
+            self.sync.record(self.archive, *self.archive.staged.pop(name), is_append=name in self._appended)
 
     def _commit(self) -> None:
-        self._archive.commit(PodState.RUNNING, set(self._pending.values()))
+        self.archive.commit(PodState.RUNNING, set(self._pending.values()))
 
     def _finish(self, saves: dict[str, str]) -> None:
         """Store half-written files with the suffix `.partial`, and write the attempt's last index."""
-        archive = self._archive
+        archive = self.archive
         partial = [name for name in self._obstacles if self._set_aside(name)]
         warn_about("the script ended while it was writing a file, which is set aside", [n + PARTIAL for n in partial])
         lost = list(self._obstacles.keys() - partial)
         warn_about("these files cannot be read, or are still changing, and are not stored", lost)
-        if self._state is not PodState.SUCCEEDED:
+        if self.state is not PodState.SUCCEEDED:
             archive.history.keep_replaced(archive.history.changes())
         archive.staged.clear()
         new = {f"{posixpath.dirname(name)}/" for name in partial if saves[name].endswith("/")}
-        archive.commit(self._state, set(filter(restorable_files.NUMBERED.fullmatch, new)))
+        archive.commit(self.state, set(filter(restorable_files.NUMBERED.fullmatch, new)))
 
     def _set_aside(self, name: str) -> bool:
-        path = self._sync.root / name
-        if self._state is PodState.SUCCEEDED or not (path.is_file() and os.access(path, os.R_OK)):
+        path = self.sync.root / name
+        if self.state is PodState.SUCCEEDED or not (path.is_file() and os.access(path, os.R_OK)):
             return False
         captured = Captured.of(path)
         try:
             progress = TransferLog("storing a half-written file", {name: captured.status.st_size}, is_announced=False)
-            file = captured.file and upload(self._archive, "files", name + PARTIAL, captured, progress)
+            file = captured.file and upload(self.archive, "files", name + PARTIAL, captured, progress)
         finally:
             captured.close()
         if file:
-            self._archive.history.files[name + PARTIAL] = replace(file, is_set_aside=True)
+            self.archive.history.files[name + PARTIAL] = replace(file, is_set_aside=True)
         return bool(file)
 
 

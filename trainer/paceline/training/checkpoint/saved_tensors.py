@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -26,6 +27,7 @@ class Listing(NamedTuple):
     numbers: str
 
 
+@dataclass(eq=False, repr=False)
 class SliceLoader:
     """The loader of one optimizer group. Its methods raise CheckpointDamaged, and the tensors are then unusable.
 
@@ -33,21 +35,15 @@ class SliceLoader:
     optimizer state of each held slice, by parameter and start.
     """
 
-    def __init__(
-        self,
-        restored: Restored,
-        pair: int,
-        held: Mapping[int, Slices],
-        untrained: Mapping[str, torch.Tensor],
-        progress: ProgressReporter,
-    ) -> None:
-        self._restored = restored
-        self._pair = pair
-        self._held = held
-        self._untrained = untrained
-        self._progress = progress
+    restored: Restored
+    pair: int
+    held: Mapping[int, Slices]
+    untrained: Mapping[str, torch.Tensor]
+    progress: ProgressReporter
+
+    def __post_init__(self) -> None:
         self._lengths: dict[tuple[int, int], int] = {}  # Of the stored slices so far, by parameter and start.
-        self._missing = {index: sum(map(len, slices.values())) for index, slices in held.items()}
+        self._missing = {index: sum(map(len, slices.values())) for index, slices in self.held.items()}
         self.states: dict[tuple[int, int], dict[str, Any]] = {}
 
     @property
@@ -60,14 +56,14 @@ class SliceLoader:
         for index, count in self._missing.items():
             if count:
                 name = signature.parameters[index].name
-                raise self._restored.skipped(f"{self._restored.place}: parts of {name} are missing")
+                raise self.restored.skipped(f"{self.restored.place}: parts of {name} are missing")
 
     def read(self, writer: int) -> Listing:
         """Load what this process holds of one writer's files."""
-        slices = self._read_parameters(self._restored.files(self._pair, "parameters")[writer])
+        slices = self._read_parameters(self.restored.files(self.pair, "parameters")[writer])
         numbers = "{}"
         if slices:
-            with opened(self._restored, self._restored.files(self._pair, "optimizer")[writer], self._progress) as file:
+            with opened(self.restored, self.restored.files(self.pair, "optimizer")[writer], self.progress) as file:
                 for info in file:
                     if info.name == optimizer_state.NUMBERS:
                         numbers = bytes(memory(file.load(info))).decode()
@@ -82,7 +78,7 @@ class SliceLoader:
         for key, tensor in (item for file in loaded for item in file.tensors.items()):
             if position := _position(key):
                 self._count(*position, tensor.numel())
-        for name in sorted({*self._restored.frozen_files(self._pair)} - {file.name for file in loaded}):
+        for name in sorted({*self.restored.frozen_files(self.pair)} - {file.name for file in loaded}):
             self._read_parameters(name)
 
     def targets(self, listing: Listing) -> list[torch.Tensor]:
@@ -95,22 +91,22 @@ class SliceLoader:
 
     def _read_parameters(self, name: str) -> list[TensorInfo]:
         """Load a parameters file, and return its slices. If it has nothing for this process, only its start is read."""
-        with opened(self._restored, name, self._progress, may_skip=True) as file:
+        with opened(self.restored, name, self.progress, may_skip=True) as file:
             if not any(map(self._is_wanted, file.infos)):
                 return []
             for info in file:
                 if _position(info.name):
                     self._place(info, file.fill)
-                elif info.name in self._untrained:
-                    file.fill(self._untrained[info.name])
+                elif info.name in self.untrained:
+                    file.fill(self.untrained[info.name])
             return [info for info in file.infos if _position(info.name)]
 
     def _is_wanted(self, info: TensorInfo) -> bool:
         position = _position(info.name)
-        return bool(self._overlapping(*position, info.numel)) if position else info.name in self._untrained
+        return bool(self._overlapping(*position, info.numel)) if position else info.name in self.untrained
 
     def _overlapping(self, index: int, start: int, length: int) -> Slices:
-        slices = self._held.get(index, {})
+        slices = self.held.get(index, {})
         return {first: each for first, each in slices.items() if first < start + length and start < first + len(each)}
 
     def _count(self, index: int, start: int, length: int) -> None:

@@ -7,7 +7,7 @@ the last two rounds. A replacement also replays earlier calls.
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import NamedTuple
 
 from paceline.base.transport.channel import Channel
@@ -57,6 +57,7 @@ class GatherRound:
     checked: float = 0.0  # When its first value arrived, or it was last checked for a deadlock (time.monotonic).
 
 
+@dataclass(eq=False, repr=False)
 class Gathering:
     """The state of all `all_gather` and `mean` calls on the control server, with one round for each call.
 
@@ -68,25 +69,17 @@ class Gathering:
     state is under the membership's lock.
     """
 
-    def __init__(
-        self,
-        membership: Membership,
-        timeout: float,
-        gathered: Callable[[bool], None],
-        waits: Callable[[Gathers | Gathered], None] = lambda _: None,
-        *,
-        in_lockstep: bool = False,
-        stepped: Callable[[], float] = lambda: -math.inf,
-        regrouping: Callable[[], Collection[int]] = lambda: (),
-    ) -> None:
-        self._membership = membership
-        self._timeout = timeout
-        self._gathered = gathered
-        self._waits = waits
+    membership: Membership
+    timeout: float
+    gathered: Callable[[bool], None]
+    waits: Callable[[Gathers | Gathered], None] = lambda _: None
+    _: KW_ONLY
+    in_lockstep: bool = False
+    stepped: Callable[[], float] = lambda: -math.inf
+    regrouping: Callable[[], Collection[int]] = lambda: ()
+
+    def __post_init__(self) -> None:
         self._first: dict[int, int] = {}  # The incarnation with which each worker made its first call.
-        self._in_lockstep = in_lockstep
-        self._stepped = stepped
-        self._regrouping = regrouping
         self._open = GatherRound()
         self._last = GatherRound()
         self._cache = CallCache()
@@ -94,12 +87,12 @@ class Gathering:
     @property
     def waiting(self) -> bool:
         """Return True if a worker is waiting for the others' values."""
-        with self._membership.changed:
+        with self.membership.changed:
             return bool(self._open.values)
 
     def waits_for(self) -> set[int]:
         """Return the workers whose values the others are waiting for."""
-        with self._membership.changed:
+        with self.membership.changed:
             return {*self._missing(self._open)} if self._open.values else set()
 
     def check_deadlock(self, blocked_by: Callable[[set[int]], set[int]]) -> None:
@@ -107,19 +100,19 @@ class Gathering:
 
         `blocked_by` returns the workers that wait in a step which the given ones have not begun.
         """
-        with self._membership.changed:
+        with self.membership.changed:
             round_ = self._open
             callers = set(round_.values)
-            if not (self._in_lockstep and callers and self._membership.replacements) or round_.error is not None:
+            if not (self.in_lockstep and callers and self.membership.replacements) or round_.error is not None:
                 return
             if time.monotonic() < round_.checked + DEADLOCK_SECONDS:
                 return
             round_.checked = time.monotonic()
         blocked = blocked_by(callers)
-        with self._membership.changed:
+        with self.membership.changed:
             if round_ is self._open and round_.error is None and (blocked := blocked - round_.values.keys()):
                 text = f"worker-{min(callers)} waits in {round_.what}(), and worker-{min(blocked)} in another step"
-                self._membership.fail(PeerLost(self._explain(text)))
+                self.membership.fail(PeerLost(self._explain(text)))
 
     def restore(self, sent_calls: Iterable[JournaledCall]) -> None:
         """Restore the rounds on a replacement coordinator from each worker's two latest calls.
@@ -134,13 +127,13 @@ class Gathering:
         ahead = {sent.worker: sent.number - known[sent.position] for sent in calls if sent.position in known}
         numbers = {sent: sent.number - ahead.get(sent.worker, 0) for sent in calls}
         newest = max(numbers.values())
-        with self._membership.changed:
+        with self.membership.changed:
             self._cache.mark_incomplete()
-            self._gathered(False)
+            self.gathered(False)
             for sent in sorted(calls, key=lambda sent: (numbers[sent], sent.worker)):
                 # The worker that made the newest call already has the answer to the previous one.
                 if numbers[sent] >= newest - 1:
-                    call = GatherCall(self._membership.incarnation(sent.worker), sent.number, sent.position)
+                    call = GatherCall(self.membership.incarnation(sent.worker), sent.number, sent.position)
                     self._enter(sent.worker, call, sent.what, sent.value)
 
     def answer(self, requester: Requester, request: Gather) -> list[str]:
@@ -162,38 +155,38 @@ class Gathering:
 
     def gather(self, worker: int, call: GatherCall, what: str, value: str, peer: Channel) -> Sequence[str]:
         """Wait for all values and return them in rank order. Raises UsageError, or PeerLost naming missing workers."""
-        with self._membership.changed:
+        with self.membership.changed:
             replayed = self._cache.find(worker, call.incarnation, call.position)
             if replayed is not None:
                 return replayed
             again = self._last.calls.get(worker, GatherCall(-1, 0))[:2] == call[:2]
             number = self._open.number
         if not again:
-            self._waits(Gathers(worker, call.incarnation, number))
-        with self._membership.changed:
+            self.waits(Gathers(worker, call.incarnation, number))
+        with self.membership.changed:
             # The others may have completed the call in the meantime.
             replayed = self._cache.find(worker, call.incarnation, call.position)
             round_ = self._last if replayed is not None else self._enter(worker, call, what, value)
         if replayed is not None:
-            self._waits(Gathered(number))
+            self.waits(Gathered(number))
             return replayed
         try:
             return self._wait(round_, what, peer)
         finally:
             if round_ is not self._open or round_.error is not None:
-                self._waits(Gathered(round_.number))  # Before any of the workers can push.
+                self.waits(Gathered(round_.number))  # Before any of the workers can push.
 
     def _wait(self, round_: GatherRound, what: str, peer: Channel) -> list[str]:
-        with self._membership.changed:
-            while not self._membership.wait_for(lambda: self._decided(round_), self._timeout, peer):
-                if time.monotonic() > self._stepped() + self._timeout:
+        with self.membership.changed:
+            while not self.membership.wait_for(lambda: self._decided(round_), self.timeout, peer):
+                if time.monotonic() > self.stepped() + self.timeout:
                     break
                 peer.reply(FrameKind.WAITING)
-            if not self._complete(round_) and self._membership.failure is not None:
-                raise self._membership.failure
+            if not self._complete(round_) and self.membership.failure is not None:
+                raise self.membership.failure
             if not self._complete(round_) and round_.error is None:
                 names = worker_names(self._missing(round_))
-                self._fail(round_, PeerLost(f"waited {limits.words(self._timeout)} for {names} to call {what}()"))
+                self._fail(round_, PeerLost(f"waited {limits.words(self.timeout)} for {names} to call {what}()"))
             if round_.error is not None:
                 raise round_.error
             return [round_.values[w] for w in sorted(round_.values)]
@@ -202,7 +195,7 @@ class Gathering:
         for round_ in (self._last, self._open):
             if worker in round_.calls and round_.calls[worker][:2] == call[:2]:
                 return round_  # A retry over a new connection.
-        self._membership.check_newest(worker, call.incarnation)
+        self.membership.check_newest(worker, call.incarnation)
         if self._open.error is not None and worker in self._open.calls:
             # The script has caught the error and continued.
             self._open = GatherRound(number=self._open.number + 1)
@@ -230,7 +223,7 @@ class Gathering:
         is_first = self._first.setdefault(worker, call.incarnation) == call.incarnation
         if is_first:
             return False
-        differs = self._in_lockstep and any(other.position != call.position for other in round_.calls.values())
+        differs = self.in_lockstep and any(other.position != call.position for other in round_.calls.values())
         return differs or call.is_early
 
     def _close_if_complete(self, round_: GatherRound) -> None:
@@ -244,15 +237,15 @@ class Gathering:
         if not all(call.is_clear for call in round_.calls.values()):
             self._cache.mark_incomplete()
         self._cache.keep(values, incarnations, positions, all(call.in_steps for call in round_.calls.values()))
-        self._gathered(self._cache.is_complete)
-        self._membership.changed.notify_all()
+        self.gathered(self._cache.is_complete)
+        self.membership.changed.notify_all()
 
     def _decided(self, round_: GatherRound) -> bool:
         self._close_if_complete(round_)  # The others may have continued without a lost worker.
-        if self._complete(round_) or round_.error is not None or self._membership.failure is not None:
+        if self._complete(round_) or round_.error is not None or self.membership.failure is not None:
             return True
-        away = self._membership.away()
-        if stuck := self._missing_among(self._regrouping(), round_):
+        away = self.membership.away()
+        if stuck := self._missing_among(self.regrouping(), round_):
             text = (
                 f"worker-{min(stuck)} was lost while others waited for its value in {round_.what}(): "
                 "a replacement cannot join"
@@ -262,24 +255,24 @@ class Gathering:
         if gone := self._missing_among(away, round_):
             worker = min(gone)
             text = f"worker-{worker} {away[worker]}: it will not call {round_.what}()"
-            self._fail(round_, PeerLost(self._explain(text) if worker in self._membership.left else text))
+            self._fail(round_, PeerLost(self._explain(text) if worker in self.membership.left else text))
         return bool(gone)
 
     def _complete(self, round_: GatherRound) -> bool:
         """Return True if no value is missing. Every waiting worker asks this often, so it visits only absent ones."""
-        excused = sum(worker not in round_.values for worker in self._membership.dropped_from_ring())
-        return bool(round_.values) and len(round_.values) + excused >= self._membership.world_size
+        excused = sum(worker not in round_.values for worker in self.membership.dropped_from_ring())
+        return bool(round_.values) and len(round_.values) + excused >= self.membership.world_size
 
     def _missing(self, round_: GatherRound) -> list[int]:
-        return self._missing_among(range(self._membership.world_size), round_)
+        return self._missing_among(range(self.membership.world_size), round_)
 
     def _missing_among(self, workers: Iterable[int], round_: GatherRound) -> list[int]:
-        absent = self._membership.dropped_from_ring()
+        absent = self.membership.dropped_from_ring()
         return [worker for worker in workers if worker not in round_.values and worker not in absent]
 
     def _explain(self, evidence: str) -> str:
-        return divergence.explain(evidence, self._membership)
+        return divergence.explain(evidence, self.membership)
 
     def _fail(self, round_: GatherRound, error: PacelineError) -> None:
         round_.error = error
-        self._membership.changed.notify_all()
+        self.membership.changed.notify_all()

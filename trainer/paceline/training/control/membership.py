@@ -20,6 +20,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Container, Iterable
+from dataclasses import dataclass
 
 from paceline.base.transport import process_port
 from paceline.base.transport.channel import Channel
@@ -37,6 +38,7 @@ SILENT_END = "if it was not killed or disconnected, its script called os._exit()
 log = logging.getLogger("paceline")
 
 
+@dataclass(eq=False, repr=False)
 class Membership:
     """The records of all workers of one training.
 
@@ -44,20 +46,14 @@ class Membership:
     `changed` is the lock for both, and is notified of each change that a connection thread may be waiting for.
     """
 
-    def __init__(
-        self,
-        world_size: int,
-        timeout: float,
-        replaced: bool = False,
-        grace: float = Timeouts.worker_grace,
-        in_ring: bool = False,
-    ) -> None:
-        self._in_ring = in_ring  # In a ring, a replacement counts as present only once the ring is rebuilt with it.
-        self.world_size = world_size
-        self.timeout = timeout
-        self.replaced = replaced
-        self.grace = grace
-        self.members = {worker: Member() for worker in range(world_size)}
+    world_size: int
+    timeout: float
+    replaced: bool = False
+    grace: float = Timeouts.worker_grace
+    in_ring: bool = False  # In a ring, a replacement counts as present only once the ring is rebuilt with it.
+
+    def __post_init__(self) -> None:
+        self.members = {worker: Member() for worker in range(self.world_size)}
         # An index of `members`. Every waiting worker reads it on every change, so that must not scan all records.
         self._by_status = {status: set[int]() for status in LinkState} | {LinkState.AWAITED: set(self.members)}
         self.left_out = set[int]()  # An index of `Member.is_left_out`.
@@ -143,7 +139,7 @@ class Membership:
 
     def agree(self, worker: int, signature: Signature, peer: Channel, group: int = 0) -> Signature:
         """Wait for worker 0's model signature and check this worker's against it. Raises ModelMismatch, PeerLost."""
-        if self._in_ring and not signature.parameters:  # The script divides its model between the workers itself.
+        if self.in_ring and not signature.parameters:  # The script divides its model between the workers itself.
             return signature
         with self.changed:
             if worker == 0:
@@ -151,7 +147,7 @@ class Membership:
                 self.changed.notify_all()
             if not self.wait_or_fail(lambda: group in self.signatures, self.timeout, peer):
                 which = f" a {_ordinal(group + 1)} time" if group else ""
-                never = "set up its model" if self._in_ring else "called paceline.distribute()"
+                never = "set up its model" if self.in_ring else "called paceline.distribute()"
                 waited = f"waited {limits.words(self.timeout)} for worker-0"
                 raise PeerLost(f"{waited}, which never {never}{which}")
             agreed = self.signatures[group]
@@ -174,7 +170,7 @@ class Membership:
             member.connections += 1
             member.has_connected = True
             member.has_vanished = False
-            if not self._in_ring:
+            if not self.in_ring:
                 self.dropped.discard(worker)
                 member.has_started = True
             has_left = member.status is LinkState.LEFT and not is_replacement
@@ -337,7 +333,7 @@ class Membership:
             if self.members[worker].port == (host, port) or not self.is_newest(worker, incarnation):
                 return
             self.members[worker].port = host, port
-        if self._in_ring:
+        if self.in_ring:
             arguments = worker, incarnation, host, port
             threading.Thread(target=self._await_end, args=arguments, name="process-end", daemon=True).start()
 
@@ -426,7 +422,7 @@ class Membership:
 
     def dropped_from_ring(self) -> set[int]:
         """Return the workers that a ring continues without. Empty with parameter servers."""
-        return self.dropped if self._in_ring else set()
+        return self.dropped if self.in_ring else set()
 
     def restore_dropped(self, worker: int, incarnation: int, version: int) -> None:
         """Record a worker that was dropped before this process started. Admit only `incarnation` or later."""

@@ -24,6 +24,7 @@ import mmap
 import tempfile
 import threading
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, Protocol
 
 from paceline.base.terminal.text import printable
@@ -58,6 +59,7 @@ class SnapshotMirror(Protocol):
         """Handle the final state of a worker that has finished."""
 
 
+@dataclass(eq=False, repr=False)
 class ReportServer:
     """The control server's handler for the connections from the workers' `ControlClient`s.
 
@@ -65,27 +67,21 @@ class ReportServer:
     `decided_steps` returns a worker's number of decided steps, or 0 if that is the update count.
     """
 
-    def __init__(
-        self,
-        plane: ControlPlane,
-        *,
-        leave: Callable[[int, int], None],
-        fail: Callable[[Exception], None],
-        states: CheckpointController,
-        decided_steps: Callable[[int], int],
-        mirror: SnapshotMirror | None,
-        snapshot_source: Callable[[int], int] = lambda worker: worker,
-    ) -> None:
-        self._plane = plane
-        self._membership = membership = plane.membership
-        self._statistics = plane.statistics
-        self._snapshots = plane.snapshots  # Set if lost workers are replaced.
-        self._leave = leave
-        self._fail = fail
-        self._states = states
-        self._decided_steps = decided_steps
-        self._mirror = mirror
-        self._snapshot_source = snapshot_source  # Returns the rank whose snapshot a worker resumes from.
+    plane: ControlPlane
+    _: KW_ONLY
+    leave: Callable[[int, int], None]
+    fail: Callable[[Exception], None]
+    states: CheckpointController
+    decided_steps: Callable[[int], int]
+    mirror: SnapshotMirror | None
+    snapshot_source: Callable[[int], int] = lambda worker: (
+        worker
+    )  # Returns the rank whose snapshot a worker resumes from.
+
+    def __post_init__(self) -> None:
+        self._membership = membership = self.plane.membership
+        self._statistics = self.plane.statistics
+        self._snapshots = self.plane.snapshots  # Set if lost workers are replaced.
         self._checksums = ChecksumComparison(membership.world_size)
         self._last_report: dict[int, tuple[int, int]] = {}  # By worker: its incarnation and last report number.
         self._first_incarnation: dict[int, int] = {}  # By worker. In a cluster, it need not be 0.
@@ -112,7 +108,7 @@ class ReportServer:
                 self._membership.watch_process(worker, hello.incarnation, channel.peer_host(), introduction.port)
             self._listen(channel, worker)
         finally:
-            is_lost = channel.has_vanished and self._plane.can_resume(worker)
+            is_lost = channel.has_vanished and self.plane.can_resume(worker)
             self._membership.reports_closed(worker, hello.incarnation, is_lost)
             self._membership.disconnected(worker)
 
@@ -121,7 +117,7 @@ class ReportServer:
         try:
             self._checksums.record(worker, checksums, gone)
         except WeightsDiffer as error:
-            self._fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
+            self.fail(WeightsDiffer(divergence.explain(str(error), self._membership)))
 
     def _admit(self, worker: int, incarnation: int) -> None:
         """Admit a process if it is a replacement, or fail so that all workers restart."""
@@ -129,15 +125,15 @@ class ReportServer:
         if snapshots is None or not snapshots.begins(worker, incarnation):
             return
         has_snapshot = bool(snapshots.of(worker, incarnation, self._updates(worker)))
-        match worker_loss.admission(self._membership.members[worker], self._plane.situation(), has_snapshot):
+        match worker_loss.admission(self._membership.members[worker], self.plane.situation(), has_snapshot):
             case Admission.RESTART_ALL:
-                self._fail(worker_loss.lost(worker))
+                self.fail(worker_loss.lost(worker))
             case Admission.RESUME:
                 self._statistics.worker_replaced()
-                self._states.replaced(worker, lambda step: snapshots.at(worker, step))
+                self.states.replaced(worker, lambda step: snapshots.at(worker, step))
 
     def _updates(self, worker: int) -> int:
-        return self._decided_steps(worker) or self._statistics.version
+        return self.decided_steps(worker) or self._statistics.version
 
     def _listen(self, channel: Channel, worker: int) -> None:
         while True:
@@ -169,17 +165,17 @@ class ReportServer:
         channel.reply(FrameKind.READY)
 
     def _add_state(self, header: Header, state: bytes | memoryview | str) -> None:
-        self._states.add_worker_state(header.worker, header.step, state)
-        if self._mirror is not None and header.step == LAST and isinstance(state, bytes):
-            self._mirror.left(header.worker, state)
+        self.states.add_worker_state(header.worker, header.step, state)
+        if self.mirror is not None and header.step == LAST and isinstance(state, bytes):
+            self.mirror.left(header.worker, state)
 
     def store_snapshot(self, header: Header, data: bytes) -> None:
         """Store a worker's snapshot. Empty `data` discards its snapshots."""
         if self._snapshots is not None:
             self._chosen.pop((header.worker, header.incarnation), None)
             self._snapshots.record(header, data)
-            if self._mirror is not None:
-                self._mirror.store(header, data)
+            if self.mirror is not None:
+                self.mirror.store(header, data)
             self._membership.snapshot_stored(header.worker, header.step if data else None)
 
     def _send_state(self, channel: Channel, header: Header) -> None:
@@ -191,7 +187,7 @@ class ReportServer:
         before = self._statistics.workers[header.worker]
         with self._states_at_once:
             try:
-                saved = self._states.worker_state(header.worker)
+                saved = self.states.worker_state(header.worker)
             except CheckpointDamaged:  # The checkpoint may have been pruned since.
                 if not (before.applied or before.rejected):
                     raise
@@ -206,7 +202,7 @@ class ReportServer:
     def _snapshot_for(self, worker: int, incarnation: int) -> bytes:
         if self._snapshots is None:
             return b""
-        other = self._snapshot_source(worker)
+        other = self.snapshot_source(worker)
         return self._snapshots.of(other, incarnation if other == worker else ANY, self._updates(worker))
 
     def _take_report(self, header: Header, report: StepsReport) -> None:
@@ -222,26 +218,26 @@ class ReportServer:
         worker = header.worker
         try:
             if leave.steps is not None:
-                self._plane.record_share(worker, leave.steps, header.incarnation > self._first_incarnation[worker])
+                self.plane.record_share(worker, leave.steps, header.incarnation > self._first_incarnation[worker])
         except UsageError as error:
-            self._fail(error)
+            self.fail(error)
         is_newest = self._membership.is_newest(worker, header.incarnation)
         if is_newest:
             self._membership.script_ended(worker, leave.done)
             self._check_finite()  # A finished worker's reports are no longer waited for.
         channel.reply(FrameKind.READY)
         if is_newest:
-            self._leave(worker, header.incarnation)
+            self.leave(worker, header.incarnation)
 
     def _check_finite(self) -> None:
         try:
-            self._plane.check_finite()
+            self.plane.check_finite()
         except NotFinite as error:
-            self._fail(error)
+            self.fail(error)
 
     def _count(self, worker: int, report: StepsReport) -> None:
         record = checked(LogEntry(report.steps, report.facts))
-        finiteness = self._plane.finiteness
+        finiteness = self.plane.finiteness
         self._statistics.worker_resumed(worker, report.resumed_step)
         if report.total_steps:
             self._membership.correct_total(worker, report.total_steps)
@@ -250,7 +246,7 @@ class ReportServer:
         try:
             counted = self._statistics.report(worker, record.steps, report.values, record.facts)
         except OSError as error:  # The step log cannot be written.
-            self._fail(error)
+            self.fail(error)
             return
         except UNREADABLE as error:
             raise ProtocolError("bad_payload", f"the report's numbers are too large: {error}") from error

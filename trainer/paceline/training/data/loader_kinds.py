@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any, Protocol
@@ -219,6 +220,7 @@ class Indexed:
             )
 
 
+@dataclass(eq=False, repr=False)
 class Divided:
     """A loader that the script has sharded itself. Its sampler, seed and `set_epoch` are left alone.
 
@@ -230,24 +232,18 @@ class Divided:
 
     items = None  # The script shards the data.
 
-    def __init__(
-        self,
-        loader: Any,
-        data_set: DataSet,
-        pads: bool = False,
-        compares: bool = False,
-        collectives: CollectiveCount = nothing,
-    ) -> None:
-        self._collectives = collectives
-        self._compares = compares
-        self._loader = loader
-        self._pads = pads
+    loader: Any
+    data_set: DataSet
+    pads: bool = False
+    compares: bool = False
+    collectives: CollectiveCount = nothing
+
+    def __post_init__(self) -> None:
         self._used = False
-        self.data_set = data_set
-        self.is_rereadable = not _is_iterator(loader)
+        self.is_rereadable = not _is_iterator(self.loader)
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self.loader)
 
     def batches(
         self, epoch: int, before: int = 0, on_start: Callable[[], None] = nothing, rest: Remainder = WHOLE
@@ -257,23 +253,23 @@ class Divided:
         if self._used and not self.is_rereadable:
             raise UsageError(READ_ONCE)
         self._used = True
-        if self._compares:
-            self.data_set.check_samples(partial(digests.of_dataset, self._loader.dataset))
+        if self.compares:
+            self.data_set.check_samples(partial(digests.of_dataset, self.loader.dataset))
         states = self.data_set.loader_states
-        with closing(states.read(self._loader, epoch, before, share=self.data_set.division)) as source:
+        with closing(states.read(self.loader, epoch, before, share=self.data_set.division)) as source:
             on_start()
-            yield from self._padded(source, epoch, before) if self._pads else source
+            yield from self._padded(source, epoch, before) if self.pads else source
 
     def _padded(self, source: Iterator[Any], epoch: int, given: int) -> Iterator[Any]:
         """Yield the rest of this worker's batches after `given`, and more for as long as another worker has any."""
         epochs = self.data_set.epochs
         iteration = next(iter(epochs.open()))
-        count = self._collectives()
+        count = self.collectives()
 
         def needs_all() -> bool:
             nonlocal count
             before = count
-            count = self._collectives()
+            count = self.collectives()
             # Otherwise one worker alone may evaluate or peek.
             return (iteration.steps > 0 or before not in (None, count)) and not epochs.is_seeking()
 
@@ -296,7 +292,7 @@ class Divided:
     def _repeated(self) -> Iterator[Any]:
         while True:
             is_empty = True
-            for batch in LoaderStates(is_enabled=False).read(self._loader, 0, 0):
+            for batch in LoaderStates(is_enabled=False).read(self.loader, 0, 0):
                 is_empty = False
                 yield batch
             if is_empty:

@@ -94,28 +94,22 @@ class StepCounts:
             self._ended[int(dataset)].update(progress["ended"])
 
 
+@dataclass(eq=False, repr=False)
 class StepLoop:
     """A loop over a sharded loader. It runs in the context `running`, and calls `on_leave` at a `break` after steps.
 
     `saved` returns the dataset's progress in the snapshot, or an empty one once the worker has reached its position.
     """
 
-    def __init__(
-        self,
-        loader: ShardedLoader,
-        total: int,
-        counts: StepCounts,
-        saved: Callable[[], LoopProgress],
-        running: Callable[[], AbstractContextManager[None]],
-        on_leave: Callable[[], None],
-    ) -> None:
-        self._loader = loader
-        self._epochs = loader.data_set.epochs
-        self._total = total
-        self._counts = counts
-        self._saved = saved
-        self._running = running
-        self._on_leave = on_leave
+    loader: ShardedLoader
+    total: int
+    counts: StepCounts
+    saved: Callable[[], LoopProgress]
+    running: Callable[[], AbstractContextManager[None]]
+    on_leave: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._epochs = self.loader.data_set.epochs
         self.first_epoch = 0
         self._before_epoch = 0  # The steps before those of `_iteration`.
         self._iteration: Iteration | None = None
@@ -126,16 +120,16 @@ class StepLoop:
         return self._before_epoch + (self._iteration.yielded_here if self._iteration else 0)
 
     def __len__(self) -> int:
-        saved = self._saved()
-        return 0 if self._epochs.next_epoch() in saved.ended else max(0, self._total - saved.steps)
+        saved = self.saved()
+        return 0 if self._epochs.next_epoch() in saved.ended else max(0, self.total - saved.steps)
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
-        with self._running():
+        with self.running():
             yield from self._steps()
 
     def _steps(self) -> Iterator[tuple[int, Any]]:
-        saved = self._saved()
-        total = saved.steps if saved.is_left else self._total
+        saved = self.saved()
+        total = saved.steps if saved.is_left else self.total
         self.first_epoch = self._epochs.next_epoch()
         if self.first_epoch in saved.ended:
             self._skip_to(saved.ended[self.first_epoch])
@@ -144,19 +138,19 @@ class StepLoop:
             raise UsageError(OTHER_EPOCH.format(saved=saved.first_epoch, epoch=self.first_epoch))
         self._before_epoch = saved.steps
         self._iteration = None
-        self._counts.begin(self._loader.data_set.number, self)
+        self.counts.begin(self.loader.data_set.number, self)
         try:
-            while (self.completed < total or self._epochs.is_seeking()) and not self._loader.is_over():
+            while (self.completed < total or self._epochs.is_seeking()) and not self.loader.is_over():
                 yield from self._epoch(total)
         finally:
-            if not self._loader.is_finalizing():
-                self._counts.end(self._loader.data_set.number, self, self._epochs.next_epoch())
+            if not self.loader.is_finalizing():
+                self.counts.end(self.loader.data_set.number, self, self._epochs.next_epoch())
 
     def _skip_to(self, epoch: int) -> None:
         """Pass through the epochs of a loop that the resumed run had ended, so that the next loop starts after them."""
         while self._epochs.is_seeking() and self._epochs.next_epoch() < epoch:
-            set_epoch_of_parts(self._loader.unsharded, self._epochs.next_epoch())
-            deque(self._loader, maxlen=0)
+            set_epoch_of_parts(self.loader.unsharded, self._epochs.next_epoch())
+            deque(self.loader, maxlen=0)
 
     def _epoch(self, total: int) -> Iterator[tuple[int, Any]]:
         """Yield the steps of the next epoch, or nothing if that epoch was completed before the resume.
@@ -165,8 +159,8 @@ class StepLoop:
         """
         epoch = self._epochs.next_epoch()
         was_seeking = self._epochs.is_seeking()
-        set_epoch_of_parts(self._loader.unsharded, epoch)
-        with closing(cast(Generator[Any], iter(self._loader))) as batches:
+        set_epoch_of_parts(self.loader.unsharded, epoch)
+        with closing(cast(Generator[Any], iter(self.loader))) as batches:
             for batch in batches:
                 if self._epochs.is_seeking():
                     continue
@@ -176,11 +170,11 @@ class StepLoop:
                 try:
                     yield self.completed - 1, batch
                 except GeneratorExit:
-                    if not self._loader.is_finalizing() and self._epochs.next_epoch() > self.first_epoch:
-                        self._on_leave()
+                    if not self.loader.is_finalizing() and self._epochs.next_epoch() > self.first_epoch:
+                        self.on_leave()
                     raise
         is_empty = self._iteration is None and self._epochs.next_epoch() == epoch and not was_seeking
         self._before_epoch = self.completed
         self._iteration = None
-        if is_empty and not self._loader.is_over():
-            raise UsageError(NO_BATCHES.format(step=self.completed, total=self._total))
+        if is_empty and not self.loader.is_over():
+            raise UsageError(NO_BATCHES.format(step=self.completed, total=self.total))

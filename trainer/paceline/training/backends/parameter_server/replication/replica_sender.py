@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 from paceline.base.transport import endpoint
@@ -100,6 +101,7 @@ class ReplicaConnection:
         self._channel = None
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaSender:
     """The sender of all optimizer groups' updates. `agree` blocks until every server has replicated an update.
 
@@ -107,17 +109,12 @@ class ReplicaSender:
     Each executor thread sends its own group's updates, and the main thread may interrupt them.
     """
 
-    def __init__(
-        self,
-        launch: ProcessSettings,
-        agree: Callable[[Key], object],
-        shared: Callable[[], SharedState],
-        sent: Callable[[int], None],
-    ) -> None:
-        self._launch = launch
-        self._agree = agree
-        self._shared = shared
-        self._sent = sent
+    launch: ProcessSettings
+    agree: Callable[[Key], object]
+    shared: Callable[[], SharedState]
+    sent: Callable[[int], None]
+
+    def __post_init__(self) -> None:
         self._connections: dict[int, ReplicaConnection] = {}
         self._known_firsts: Mapping[str, str] | None = None  # The first values that the replica already has.
         self._interrupted = False
@@ -132,16 +129,16 @@ class ReplicaSender:
                     channel, head, group, executor.shard, executor.untrained, executor.version
                 )
             )
-        shared = self._shared()
+        shared = self.shared()
         if (firsts := shared.firsts) == self._known_firsts:
             shared = SharedState(None, shared.unrepeatable)
-        self._sent(
+        self.sent(
             connection.exchange(
                 lambda channel, head: replica_frames.send_update(channel, head, group, executor.shard, update, shared)
             )
         )
         self._known_firsts = firsts
-        self._agree((group, update.version, REPLICATED))
+        self.agree((group, update.version, REPLICATED))
 
     def interrupt(self) -> None:
         """Stop sending because a server was lost, and raise Interrupted in waiting threads."""
@@ -156,7 +153,7 @@ class ReplicaSender:
             if self._interrupted:
                 raise Interrupted
             if group not in self._connections:
-                self._connections[group] = ReplicaConnection(self._launch)
+                self._connections[group] = ReplicaConnection(self.launch)
             return self._connections[group]
 
 

@@ -66,6 +66,7 @@ class UpdateRules:
     around_update: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
+@dataclass(eq=False, repr=False)
 class Executor:
     """The thread that owns one shard's tensors. Connections hand it pushes and wait for the outcomes.
 
@@ -77,25 +78,19 @@ class Executor:
     worker's own buffer, so that a slow reader neither sees mixed versions nor blocks anyone.
     """
 
-    def __init__(
-        self,
-        shard: Shard,
-        rules: UpdateRules,
-        observe: Callable[[Update], None],
-        save: Callable[["Executor", Save], None] = lambda *_: None,
-        tables: TableShard | None = None,
-    ) -> None:
-        self.shard = shard
-        self.tables = tables
+    shard: Shard
+    rules: UpdateRules
+    observe: Callable[[Update], None]
+    save: Callable[["Executor", Save], None] = lambda *_: None
+    tables: TableShard | None = None
+
+    def __post_init__(self) -> None:
         self.waits_for_storage = False  # Updates wait for a restore, or until all servers have written their tables.
         self._fill: Callable[[Mapping[int, Data]], None] | None = None
         self._is_resumed = False
-        self.rules = rules
-        self._save = save
-        self._merging = rules.merging
-        if rules.merging:  # Model buffers have their own parameter group and are averaged without clipping.
-            shard.exempt_from_clipping(n for n, group in enumerate(shard.signature.groups) if group)
-        self._observe = observe
+        self._merging = self.rules.merging
+        if self.rules.merging:  # Model buffers have their own parameter group and are averaged without clipping.
+            self.shard.exempt_from_clipping(n for n, group in enumerate(self.shard.signature.groups) if group)
         self.pushes: dict[int, Push] = {}  # Complete, but not yet applied.
         self.outcomes = Outcomes()
         # By worker: its incarnation and the untrained tensors that it sent.
@@ -105,8 +100,8 @@ class Executor:
         self._held = dict[int, tuple[bool, bool, frozenset[int]]]()
         self._final: dict[int, Push] = {}  # The changes that each script made after its last step.
         self._watched = frozenset[int]()  # Parameters that scripts have changed between steps.
-        self._sent = SentParameters(shard)
-        self.untrained = UntrainedTensors(shard.signature.untrained)
+        self._sent = SentParameters(self.shard)
+        self.untrained = UntrainedTensors(self.shard.signature.untrained)
         self.version = 0
         self.update_seconds = 0.0  # From the order to the end of the latest update.
         self.has_parameters = False  # The initial ones have arrived, from worker 0 or a checkpoint.
@@ -263,7 +258,7 @@ class Executor:
             match action:
                 case Save():
                     self.waits_for_storage = self.tables is not None
-                    self._save(self, action)
+                    self.save(self, action)
                     self.waits_for_storage = False
                 case Apply():
                     # A worker that is held back gets its reply later.
@@ -345,7 +340,7 @@ class Executor:
         arrived = [(worker, push.step, push.arrived) for worker, push in pushes.items()]
         ended = time.monotonic()
         self.update_seconds = ended - ordered
-        self._observe(Update(action.version, began, ended, began - ordered, arrived))
+        self.observe(Update(action.version, began, ended, began - ordered, arrived))
 
     def _counted(self, pushes: dict[int, Push]) -> dict[int, Push]:
         """Return the pushes to apply.

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from paceline.training.backends.parameter_server.messages import VersionNotice
 from paceline.training.control.worker_lines import WorkerLines
@@ -12,23 +13,19 @@ SAVES_SECONDS = 5.0  # The minimum grace period before a checkpoint.
 SHARE = 0.04  # The default grace period, as a fraction of the round's duration.
 
 
+@dataclass(eq=False, repr=False)
 class RoundCalls:
     """Shard 0's requests for local-step changes. `elapsed` is called when a request's grace period expires.
 
     The thread that decides an update calls `follow`. Each request gets a thread, which sends it and calls `elapsed`.
     """
 
-    def __init__(
-        self,
-        lines: WorkerLines,
-        grace: float | None,
-        elapsed: Callable[[Elapsed], None],
-        merged: Callable[[int], None],
-    ) -> None:
-        self._grace = grace
-        self._elapsed = elapsed
-        self._lines = lines
-        self._merged = merged  # Called with the number of workers that contributed to an update.
+    lines: WorkerLines
+    grace: float | None
+    elapsed: Callable[[Elapsed], None]
+    merged: Callable[[int], None]  # Called with the number of workers that contributed to an update.
+
+    def __post_init__(self) -> None:
         self._postponed = set[int]()  # Workers whose late changes are in the next update.
         self._began = time.monotonic()  # When the current round started.
         self._version = 0  # The version after the latest update.
@@ -43,7 +40,7 @@ class RoundCalls:
                 case Postpone():
                     self._postponed.add(action.worker)
                 case Apply():
-                    self._merged(len(self._postponed.union(push.worker for push in action.pushes)))
+                    self.merged(len(self._postponed.union(push.worker for push in action.pushes)))
                     with self._news:
                         self._postponed = set()
                         self._began = time.monotonic()
@@ -55,10 +52,10 @@ class RoundCalls:
     def _call(self, call: RequestChanges) -> None:
         """Request the workers' changes, then wait until the update is applied or the grace period expires."""
         version = call.version
-        self._lines.send(VersionNotice(0, version))
-        seconds = SHARE * (time.monotonic() - self._began) if self._grace is None else self._grace
+        self.lines.send(VersionNotice(0, version))
+        seconds = SHARE * (time.monotonic() - self._began) if self.grace is None else self.grace
         seconds = max(seconds, SAVES_SECONDS) if call.saves else seconds
         with self._news:
             is_made = self._news.wait_for(lambda: self._version > version, seconds)
         if not is_made:
-            self._elapsed(Elapsed(version))
+            self.elapsed(Elapsed(version))
