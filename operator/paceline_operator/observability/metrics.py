@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from paceline_core import modes
 from paceline_core.diagnosis.goodput import Loss
-from paceline_core.reporting.metric_series import Metric, MetricKind
+from paceline_core.reporting.metric_series import Metric, MetricKind, declared_in
 from paceline_operator.inputs.pod_view import ENDED
 from paceline_operator.status import goodput
 
@@ -186,41 +186,10 @@ DURATION = Metric(
     ("result",),
     LIFE_SECONDS,
 )
-OPERATOR = (
-    RECONCILE_DURATION,
-    RECONCILE_ERRORS,
-    LAST_WATCH_EVENT,
-    WATCH_RESTARTS,
-    LEADER,
-    API_ERRORS,
-    FINISHED,
-    STARTUP_TIME,
-    DURATION,
-)
-OF_TRAINING = (
-    INFO,
-    PHASE,
-    REASON,
-    CONDITION,
-    REPLICAS,
-    RESTARTS,
-    INCIDENTS,
-    LAST_INCIDENT,
-    STEP,
-    TARGET,
-    PROGRESS,
-    COMPLETION,
-    LAST_STEP,
-    PRODUCTIVE,
-    BADPUT,
-    ATTEMPTS,
-    REPEATED_STEPS,
-    STEP_ORIGIN,
-    UNSAVED_STEPS,
-    UNSAVED_SECONDS,
-    SAVE_COST,
-)
-DECLARED: tuple[Metric, ...] = OPERATOR + OF_TRAINING
+
+OF_TRAINING = tuple(metric for metric in declared_in(globals()) if "training" in metric.labels)
+OPERATOR = tuple(metric for metric in declared_in(globals()) if metric not in OF_TRAINING)
+DECLARED = OPERATOR + OF_TRAINING
 
 
 class Metrics(Collector):

@@ -3,7 +3,7 @@
 The levels keep the series within a budget: with 10,000 workers, one histogram per worker would be 180,000 series.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -59,6 +59,11 @@ def why(spec: TrainingSpec) -> str:
         return "set by observability.level"
     workers = f"{spec.expected_ranks} worker{'s' if spec.expected_ranks > 1 else ''}"
     return f"chosen for {workers}: up to {DETAILED_WORKERS} Detailed, up to {STANDARD_WORKERS:,} Standard"
+
+
+def declared_in(variables: Mapping[str, object]) -> tuple[Metric, ...]:
+    """Return the metrics among a module's variables, in the order of their declarations."""
+    return tuple(value for value in variables.values() if isinstance(value, Metric))
 
 
 def exported(metrics: Iterable[Metric], at: Level) -> list[Metric]:

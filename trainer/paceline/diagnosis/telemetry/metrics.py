@@ -16,7 +16,7 @@ from prometheus_client.metrics_core import Metric as Family
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline_core.diagnosis.samples import summed
 from paceline_core.modes import NOT_WAITING, WAITING, names
-from paceline_core.reporting.metric_series import Metric, MetricKind, exported
+from paceline_core.reporting.metric_series import Metric, MetricKind, declared_in, exported
 from paceline_core.spec import Level
 
 C = MetricKind.COUNTER
@@ -41,6 +41,14 @@ LATENCY = Metric(
     f"reply with fresh ones ({NOT_WAITING}) can be used.",
     buckets=SECONDS,
     level=STANDARD,
+)
+PULL_LATENCY = Metric(
+    "paceline_worker_pull_latency_seconds",
+    H,
+    "Time from requesting rows of embedding tables until those of all servers have arrived.",
+    buckets=PULL_SECONDS,
+    level=DETAILED,
+    only="embedding tables",
 )
 PHASE = Metric(
     "paceline_worker_phase_seconds_total",
@@ -131,34 +139,6 @@ INFO = Metric(
     ("device", "backend", "torch", "version", "node", "UUID"),
     level=DETAILED,
 )
-PULL_LATENCY = Metric(
-    "paceline_worker_pull_latency_seconds",
-    H,
-    "Time from requesting rows of embedding tables until those of all servers have arrived.",
-    buckets=PULL_SECONDS,
-    level=DETAILED,
-    only="embedding tables",
-)
-WORKER = (
-    LATENCY,
-    PULL_LATENCY,
-    PHASE,
-    STEPS,
-    STEP,
-    LAST_STEP,
-    THROTTLED,
-    SAMPLES,
-    BYTES,
-    RAW_BYTES,
-    NORM,
-    LOSS,
-    OTHER_LOSS,
-    NONFINITE,
-    RETRIES,
-    CLOCK_OFFSET,
-    MEMORY,
-    INFO,
-)
 
 # Servers and the coordinator. Constant labels: training, server. Only server 0 exports metrics about rounds.
 LAG = Metric(
@@ -222,6 +202,13 @@ HEALTH_WARNING = Metric(
     ("reason",),
 )
 MEAN_LOSS = Metric("paceline_server_loss", G, "Mean of the workers' latest losses.", ("optimizer",))
+REPORTED = Metric(
+    "paceline_server_reported_value",
+    G,
+    "Latest value of each name that Trainer or Lightning logs, or that is passed to paceline.report (100 at most).",
+    ("name",),
+    only="reported by script",
+)
 PEAK_LOSS = Metric(
     "paceline_server_peak_loss",
     G,
@@ -233,13 +220,6 @@ LEARNING_RATE = Metric(
     G,
     "Latest learning rate: the largest among the optimizer's parameter groups.",
     ("optimizer",),
-)
-REPORTED = Metric(
-    "paceline_server_reported_value",
-    G,
-    "Latest value of each name that Trainer or Lightning logs, or that is passed to paceline.report (100 at most).",
-    ("name",),
-    only="reported by script",
 )
 APPLIED = Metric("paceline_server_gradients_applied_total", C, "Gradients applied.", ("worker",), level=STANDARD)
 REJECTED = Metric("paceline_server_gradients_rejected_total", C, "Gradients rejected.", ("worker", "reason"))
@@ -390,52 +370,10 @@ WORKER_LATENCY = Metric(
     only="level Aggregated",
 )
 BUILD = Metric("paceline_build_info", G, "Always 1; the labels give the versions.", ("version", "torch", "python"))
-SERVER = (
-    LAG,
-    LAST_ARRIVALS,
-    ROUND,
-    SPREAD,
-    STRAGGLER,
-    SLOWDOWN,
-    LARGEST_MEMORY,
-    MEMORY_LEFT,
-    HEALTH_WARNING,
-    MEAN_LOSS,
-    REPORTED,
-    PEAK_LOSS,
-    LEARNING_RATE,
-    APPLIED,
-    REJECTED,
-    PEERS_REJECTED,
-    DELAY,
-    WORKER_DELAY,
-    MAX_STALENESS,
-    PARTICIPANTS,
-    OUTER_GAIN,
-    LAST_SEEN,
-    APPLY,
-    PULL,
-    ROWS,
-    LOCK_WAIT,
-    QUEUE,
-    CONNECTED,
-    VERSION,
-    PROGRESS,
-    PARAMETER_BYTES,
-    SERVER_BYTES,
-    PRODUCTIVE,
-    LOST,
-    CHECKPOINT_SECONDS,
-    CHECKPOINT_TIME,
-    CHECKPOINT_STEP,
-    CHECKPOINT_BYTES,
-    CHECKPOINT_FAILURES,
-    CHECKPOINT_MISSED,
-    TRAINING_LATENCY,
-    WORKER_LATENCY,
-    BUILD,
-)
-DECLARED = WORKER + SERVER
+
+DECLARED = declared_in(globals())
+WORKER = tuple(metric for metric in DECLARED if metric.name.startswith("paceline_worker_"))
+SERVER = tuple(metric for metric in DECLARED if metric not in WORKER)
 
 
 class Instruments:
