@@ -26,7 +26,9 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+
+import msgspec
 
 from paceline.base.files import bounded_reading
 from paceline_core.errors import CheckpointDamaged, UsageError
@@ -45,8 +47,6 @@ MAX_BYTES = bounded_reading.MAX_JSON
 MAX_VALUES = 200_000  # JSON values per manifest; each file takes about ten.
 CHECKSUM_LINE = re.compile(rb'\{\n "checksum": "([0-9a-f]{64})",\n')
 FORMAT_LINE = re.compile(rb'^ "format":.*', re.MULTILINE)
-
-T = TypeVar("T")
 
 
 class CheckpointTooNew(UsageError):
@@ -99,7 +99,7 @@ def parsed(data: bytes, where: str) -> Manifest:
     """Parse and verify a manifest. Raises CheckpointDamaged if it is corrupt, or CheckpointTooNew."""
     try:
         value = bounded_reading.json_value(data, MAX_VALUES)
-        version = _checked(value["format"], int)
+        version = msgspec.convert(value["format"], int)
         if version > FORMAT and not _has_corrupt_format(data):
             raise CheckpointTooNew(
                 f"{where}: was saved by a newer release of Paceline, in format {version}, and this release reads "
@@ -145,29 +145,8 @@ def _has_corrupt_format(data: bytes) -> bool:
     return any(_matches_checksum(FORMAT_LINE.sub(b' "format": %d,' % version, data, count=1)) for version in READERS)
 
 
-def _checked(value: object, kind: type[T]) -> T:
-    if not isinstance(value, kind) or isinstance(value, bool):
-        raise TypeError(f"it holds a value of type {type(value).__name__} where {kind.__name__} is expected")
-    return value
-
-
 def _read_fields(value: Mapping[str, Any]) -> Manifest:
-    files = tuple(
-        StoredFile(_checked(file["name"], str), _checked(file["nbytes"], int), _checked(file["sha256"], str))
-        for file in _checked(value["files"], list)
-    )
-    return Manifest(
-        step=_checked(value["step"], int),
-        versions=tuple(_checked(version, int) for version in _checked(value["versions"], list)),
-        training=_checked(value["training"], str),
-        specification=_checked(value["specification"], str),
-        saved=_checked(value["saved"], float),
-        shards=_checked(value["shards"], int),
-        workers=_checked(value["workers"], int),
-        store={key: _checked(text, str) for key, text in _checked(value["store"], dict).items()},
-        files=files,
-        format=value["format"],
-    )
+    return msgspec.convert(value, Manifest)
 
 
 READERS: Mapping[int, Callable[[Mapping[str, Any]], Manifest]] = dict.fromkeys(range(WHOLE, FORMAT + 1), _read_fields)

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+import msgspec
+
 from paceline_core.updates.buckets import ParameterSize, ShardPlan, plan
 
 ITEM_BYTES = {
@@ -74,21 +76,12 @@ class Signature:
     def from_json(cls, value: Mapping[str, Any]) -> "Signature":
         """Parse the result of `to_json`. Raises ValueError if it is malformed."""
         try:
-            tensors = {key: tuple(map(_tensor, value[key])) for key in ("parameters", "frozen", "buffers")}
-            signature = cls(
-                str(value["optimizer"]),
-                tuple(dict(s) for s in value["settings"]),
-                groups=tuple(map(int, value["groups"])),
-                transient=tuple(map(str, value["transient"])),
-                aliases=dict(value["aliases"]),
-                model=int(value["model"]),
-                tables=tuple(map(_tensor, value.get("tables", ()))),
-                table_groups=tuple(map(int, value.get("table_groups", ()))),
-                entries={str(k): str(v) for k, v in value["entries"].items()} if "entries" in value else None,
-                **tensors,
-            )
-        except (KeyError, TypeError, AttributeError, OverflowError) as error:
+            signature = msgspec.convert(value, cls)
+        except msgspec.ValidationError as error:
             raise ValueError(f"invalid model signature: {error}") from error
+        for info in (*signature.trained, *signature.untrained):
+            if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MAX_BYTES:
+                raise ValueError(f"{info.name[:40]} is not a valid tensor")
         for info, group in zip(signature.tables, signature.table_groups, strict=True):
             is_matrix = len(info.shape) == 2 and info.numel > 0 and info.dtype in TRAINABLE
             if not is_matrix or not 0 <= group < len(signature.settings):
@@ -141,13 +134,6 @@ class Signature:
         if names[0] != names[1] or (self.settings != other.settings and not ignore_values):
             return f"optimizer settings {list(other.settings)} instead of {list(self.settings)}"
         return None
-
-
-def _tensor(value: Mapping[str, Any]) -> TensorInfo:
-    info = TensorInfo(str(value["name"]), tuple(map(int, value["shape"])), str(value["dtype"]))
-    if info.dtype not in ITEM_BYTES or any(size < 0 for size in info.shape) or info.nbytes > MAX_BYTES:
-        raise ValueError(f"{info.name[:40]} is not a valid tensor")
-    return info
 
 
 def _described(tensor: TensorInfo) -> str:
