@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -28,6 +29,8 @@ RUN_ID = PREFIX + "RUN_ID"  # 32 hexadecimal digits that stay the same over rest
 NEWEST = "newest"
 TOO_OLD = "the Paceline in the image is too old for"
 LAUNCHER = PREFIX + "LAUNCHER"  # Set for the processes of a command that starts its own ranks.
+# Optional settings whose variable is the field's name in capitals, as in PACELINE_OUTPUT.
+TEXT_FIELDS = ("tls", "output", "report", "events", "results", "weights", "termination_log", "replay", "resume")
 
 
 class Role(StrEnum):
@@ -150,15 +153,7 @@ class ProcessSettings:
             "IN_PLACE": "1" if self.in_place else None,
             "LISTEN": self.listen,
             "METRICS": self.metrics,
-            "TLS": self.tls,
-            "OUTPUT": self.output,
-            "REPORT": self.report,
-            "EVENTS": self.events,
-            "RESULTS": self.results,
-            "WEIGHTS": self.weights,
-            "TERMINATION_LOG": self.termination_log,
-            "REPLAY": self.replay,
-            "RESUME": self.resume,
+            **{name.upper(): getattr(self, name) for name in TEXT_FIELDS},
             "SLOWDOWN": self.slowdown,
             "STARTED": None if self.started is None else str(self.started),
             "GRACE": str(self.grace) if self.grace else None,
@@ -221,6 +216,7 @@ class ProcessSettings:
             return None
         try:
             get = {k.removeprefix(PREFIX): v for k, v in environment.items() if k.startswith(PREFIX)}.get
+            texts: dict[str, Any] = {name: get(name.upper()) for name in TEXT_FIELDS}
             launch = cls(
                 role=Role(environment[PREFIX + "ROLE"]),
                 ordinal=int(environment[PREFIX + "ORDINAL"]),
@@ -236,15 +232,6 @@ class ProcessSettings:
                 in_place=get("IN_PLACE") == "1",
                 listen=get("LISTEN", "127.0.0.1:0"),
                 metrics=get("METRICS", "127.0.0.1:0"),
-                tls=get("TLS"),
-                output=get("OUTPUT"),
-                report=get("REPORT"),
-                events=get("EVENTS"),
-                results=get("RESULTS"),
-                weights=get("WEIGHTS"),
-                termination_log=get("TERMINATION_LOG"),
-                replay=get("REPLAY"),
-                resume=get("RESUME"),
                 slowdown=get("SLOWDOWN"),
                 started=float(environment[PREFIX + "STARTED"]) if PREFIX + "STARTED" in environment else None,
                 grace=float(get("GRACE", "0")),
@@ -252,6 +239,7 @@ class ProcessSettings:
                 shares_gpu=get("SHARES_GPU") == "1",
                 needs_dry_runs=get("REHEARSES") == "1",
                 timeouts=Timeouts.from_environment(environment),
+                **texts,
             )
             if len(bytes.fromhex(launch.training_id)) != 16:
                 raise ValueError(f"{PREFIX}TRAINING_ID must be 32 hexadecimal digits")
