@@ -76,6 +76,7 @@ def test_every_page_with_commands_has_a_test() -> None:
         "operations",
         "security",
         "submit",  # In tests/cluster/test_submit.py.
+        "experiments",  # In tests/cluster/test_experiments.py.
         *(page.stem for page in PAGES if page.parent.name == "runbooks"),
     }
     stacks = {"stacks"}  # tests/stacks/test_stacks.py installs DeepSpeed beside Paceline, and runs its manifest.

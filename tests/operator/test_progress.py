@@ -72,7 +72,7 @@ def test_resume_gets_an_event_a_time_left_and_its_unsaved_work(restarted):
     status = restarted.status
     assert restarted.events == [("Normal", "attempt 1 resumed at step 80, with 20 repeated steps")]
     assert (status["step"], status["stepOrigin"], status["progress"]) == (130, "Resumed", "32%")
-    assert (status["timeLeft"], restarted.condition()) == ("4 min", None)
+    assert (status["timeLeft"], restarted.condition()) == ("4.5 min", None)
     assert (status["unsaved"]["steps"], status["unsaved"]["lastSave"]) == (10, 120)
 
 

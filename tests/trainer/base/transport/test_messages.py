@@ -18,9 +18,9 @@ def received(message):
 
 
 def test_non_finite_loss_and_values_arrive():
-    report = received(StepsReport([reported_step(loss=math.nan)], {"best": -math.inf, "count": 3}))
+    report = received(StepsReport([reported_step(loss=math.nan)], {"best": [(1, -math.inf)], "count": [(2, 3)]}))
     assert math.isnan(report.steps[0].loss)
-    assert report.values == {"best": -math.inf, "count": 3.0}
+    assert report.values == {"best": [(1, -math.inf)], "count": [(2, 3.0)]}
 
 
 def test_numpy_float_among_optimizer_settings_arrives():

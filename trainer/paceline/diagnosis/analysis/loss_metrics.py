@@ -8,6 +8,7 @@ from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics, lear
 from paceline.diagnosis.records.reported_step import ReportedStep
 from paceline.diagnosis.telemetry import metrics
 from paceline.diagnosis.telemetry.metrics import Instruments
+from paceline_core.bounds import MAX_COUNT
 from paceline_core.diagnosis.reported import MAX_NAMES, NAME_LENGTH, ReportedCurves
 
 MAX_VALUE = 1e100  # A larger one does not fit on an axis, and counts as not finite.
@@ -50,7 +51,8 @@ class LossMetrics:
             if points and name != "loss" and has_room and worker <= self._reporters.get(name, worker):
                 self._reporters[name] = worker
                 self._metrics.set(metrics.REPORTED, points[-1][1], name)
-                curves[name] = [(step, float(each) if abs(each) < MAX_VALUE else None) for step, each in points]
+                valid = ((step, each) for step, each in points if 0 <= step <= MAX_COUNT)
+                curves[name] = [(step, float(each) if abs(each) < MAX_VALUE else None) for step, each in valid]
         return curves
 
     def export_means(self, workers: Iterable[WorkerStatistics]) -> None:

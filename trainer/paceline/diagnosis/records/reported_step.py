@@ -20,7 +20,7 @@ LINK = ("encode", "send", "receive")
 SHORTEST_SECONDS = 1e-9
 LONGEST_SECONDS = 1e9
 MAX_OPTIMIZERS = 8
-ReportedPoints = dict[str, list[tuple[bounds.LongCount, Number]]]  # The steps and values of each reported name.
+ReportedPoints = dict[str, list[tuple[int, Number]]]  # The steps and values of each reported name.
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ class RunEvents:
                 self._chronicle.begin_attempt(attempt + 1, incident.time)
         self.save()
 
-    def stop(self, has_failed: bool) -> GoodputStatus | None:
+    def stop(self, has_failed: bool = False) -> GoodputStatus | None:
         """Close the ledger at the end of the run, and return its totals, or None if no step was measured."""
         with self._lock:
             self._chronicle.stop(self._now(), has_failed)
