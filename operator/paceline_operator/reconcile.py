@@ -316,7 +316,7 @@ def _with_answer(observed: Observed, servers: Sequence[Pod], progress: TrainingP
         may_save = all(each.reason != HealthReason.PROGRESS_NOT_KEPT for each in progress.health)
     return replace(
         observed,
-        saves_before_stop=may_save if progress.all_steps else None,
+        saves_before_stop=(may_save or progress.checkpoint is not None) if progress.all_steps else None,
         replaceable=progress.replaceable,
         reported_at=progress.time_spent.at if progress.time_spent else None,
         servers_end=progress.servers_end,

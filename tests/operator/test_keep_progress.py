@@ -110,3 +110,21 @@ def test_script_with_its_own_handler_is_not_protected_from_the_signal():
         assert DO_NOT_EVICT.keys().isdisjoint(api.pods["digits-worker-1"]["metadata"]["annotations"])
 
     run(test)
+
+
+@pytest.mark.parametrize(("report", "protection"), [({}, DO_NOT_EVICT), ({"checkpoint": {}}, {})])
+def test_optional_checkpoints_end_the_protection_only_if_the_script_has_them(report, protection):
+    async def test(api, api_client):
+        def marks():
+            return dict(api.pods["digits-worker-1"]["metadata"]["annotations"].items() & DO_NOT_EVICT.items())
+
+        operator = Operator(api_client)
+        api.create(strategy="AllReduce", checkpoint={"everySeconds": 600, "optional": True, "to": "s3://a"})
+        await running(api, operator, step=0, **report)
+        assert marks() == DO_NOT_EVICT
+        api.answer = answer(1, **report)
+        await operator.poll_until_step(1)
+        await operator.reconcile()
+        assert marks() == protection
+
+    run(test)

@@ -632,6 +632,11 @@ class TrainingSpec(Strict):
         return float(KEEPING_GRACE_SECONDS) if is_default and self.run_policy.keep_progress else pod.grace_seconds
 
     @property
+    def requires_checkpoints(self) -> bool:
+        """Return True if Paceline saves checkpoints whatever the script is, because they are not optional."""
+        return self.checkpoint is not None and not self.checkpoint.optional
+
+    @property
     def stores_results(self) -> bool:
         """Return True if each pod saves its results to a volume or an object store before it exits."""
         return self.results is not None and self.results.to is not None

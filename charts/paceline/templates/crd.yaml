@@ -2887,8 +2887,8 @@ spec:
                     type: boolean
                     description: 'Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter
                       then also ignores a spot node''s warning, so no checkpoint is saved on it. Default: false with `checkpoint`,
-                      and from the first step of a job that `keepProgress` keeps, or that has a SIGTERM handler; otherwise
-                      true.'
+                      and from the first step of a job that `keepProgress` keeps, that has a SIGTERM handler, or that can
+                      have its optional checkpoints; otherwise true.'
             x-kubernetes-validations:
             - rule: '!has(self.parameterServer) || !has(self.topology) && (!has(self.workers.launcher) || self.workers.launcher
                 != ''Command'') || (has(self.topology) ? self.topology : ''AllReduce'') == ''ParameterServer'''

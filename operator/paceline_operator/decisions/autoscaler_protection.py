@@ -13,7 +13,7 @@ def changes(observed: Observed, raw_spec: Mapping[str, Any]) -> list[tuple[Pod, 
     """Return the pods whose protection must change, each with its new annotations. None removes an annotation."""
     spec = observed.spec
     is_kept = observed.saves_before_stop
-    is_default = spec.run_policy.protect_from_autoscalers is None and spec.checkpoint is None
+    is_default = spec.run_policy.protect_from_autoscalers is None and not spec.requires_checkpoints
     if not is_default or is_kept is None or observed.state.broken:
         return []
     pods = [pod for pod in observed.current if pod.runs and pod.terminating is None]

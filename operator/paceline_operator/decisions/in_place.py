@@ -119,7 +119,7 @@ def _may_fetch_checkpoint(spec: TrainingSpec) -> bool:
 
     A manifest that asks for restarts in place says that it does not.
     """
-    if "restart_strategy" in spec.run_policy.model_fields_set or (spec.checkpoint and not spec.checkpoint.optional):
+    if "restart_strategy" in spec.run_policy.model_fields_set or spec.requires_checkpoints:
         return False
     pod = spec.workers.template.spec.model_dump(by_alias=True)
     mounted = {mount["name"] for each in pod["containers"] for mount in each.get("volumeMounts") or ()}

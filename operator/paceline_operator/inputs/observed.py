@@ -72,7 +72,7 @@ class Observed:
     has_karpenter: bool = False  # Karpenter manages some of the cluster's nodes.
     # The broken nodes that its Workload, which Kueue has yet to admit, leaves out, each with the time of that request.
     queued_without: Mapping[str, float] = field(default_factory=dict)
-    saves_before_stop: bool | None = None  # By `keepProgress` or its own handler. None until it has reported a step.
+    saves_before_stop: bool | None = None  # By Paceline or its own handler. None until it has reported a step.
     has_stepped: bool = False  # Any attempt has made a step.
     stepped_attempt: int | None = None  # The latest one that has, according to the ledger.
     silent_ranks: frozenset[int] = frozenset()

@@ -23,7 +23,7 @@ def added_to(template: Mapping[str, Any], spec: TrainingSpec, avoided: Sequence[
     metadata = template.get("metadata", {})
     protects = spec.run_policy.protect_from_autoscalers
     if protects is None:  # Karpenter sends a protected pod no SIGTERM on a spot node's warning, so it would not save.
-        protects = spec.checkpoint is None
+        protects = not spec.requires_checkpoints
     protection = DO_NOT_EVICT if protects else {}
     annotations = {**protection, **metadata.get("annotations", {})}
     pod = template["spec"]

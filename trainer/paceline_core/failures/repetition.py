@@ -43,8 +43,7 @@ def after_failure(spec: TrainingSpec, before: Repetition | None, end: End, now: 
     if before is None or before.error != latest.error:
         return latest
     # A script that resumes from checkpoints of its own may count from zero, so any other step can be a newer one.
-    counts_on = spec.checkpoint is not None and not spec.checkpoint.optional
-    has_progressed = latest.step > before.step if counts_on else latest.step != before.step
+    has_progressed = latest.step > before.step if spec.requires_checkpoints else latest.step != before.step
     return latest if has_progressed else replace(before, count=before.count + 1)
 
 

@@ -148,5 +148,6 @@ class RunPolicy(Strict):
         default=None,
         description="Annotate pods so that Karpenter and the cluster autoscaler do not evict them. Karpenter then "
         "also ignores a spot node's warning, so no checkpoint is saved on it. Default: false with `checkpoint`, and "
-        "from the first step of a job that `keepProgress` keeps, or that has a SIGTERM handler; otherwise true.",
+        "from the first step of a job that `keepProgress` keeps, that has a SIGTERM handler, or that can have its "
+        "optional checkpoints; otherwise true.",
     )
