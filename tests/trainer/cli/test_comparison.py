@@ -8,6 +8,7 @@ import pytest
 import yaml
 
 from paceline import cli
+from paceline.diagnosis.analysis.worker_statistics import WorkerStatistics
 from paceline.diagnosis.reports.manifest_differences import differences
 from tests.support.run_builders import a_result, a_row, a_run, a_status, a_worker, write_steps
 from tests.support.trainer.report import Reader, a_run_without_steps
@@ -113,3 +114,18 @@ def _with(**variables: str) -> dict[str, Any]:
 )
 def test_manifest_differences_are_listed_by_field(manifests: list[Any], expected: list[tuple[str, ...]]) -> None:
     assert differences([json.dumps(each) for each in manifests]) == expected
+
+
+def test_final_loss_is_that_of_the_runs_own_report(tmp_path: Path) -> None:
+    first, second = a_run_of(tmp_path / "first", 0.1, 0.01), a_run_of(tmp_path / "second", 0.1, 0.02)
+    Path(first, "status.json").write_text(json.dumps(a_status(recent_loss=0.024)))
+    assert cli.main(["report", first]) == cli.main(["report", first, second]) == 0
+    assert "mean loss of the last steps 0.024" in Reader(Path(first, "report.html").read_text()).words
+    assert "final loss 0.024 0.02" in Reader(Path(first, "comparison.html").read_text()).words
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(1, 1), (40, 38.5), (2000, 1975.5)])
+def test_final_loss_is_the_mean_of_a_tenth_of_the_steps_and_at_most_50(steps: int, expected: float) -> None:
+    worker = WorkerStatistics(steps=None, step=steps)
+    worker.recent_losses.extend(range(1, steps + 1))
+    assert worker.recent_loss == expected

@@ -250,6 +250,8 @@ def _tiles(facts: Facts, has_restarted: bool) -> list[tuple[str, str]]:
         updates = max(0, status.version - facts.steps.before)
         tiles.append(("updates per second", f"{updates / facts.steps.seconds:.1f}"))
     tiles += formatting.learning(status.workers, formatting.figure)
+    if status.recent_loss is not None:  # The figure by which `list` and a comparison rank the run.
+        tiles.append(("mean loss of the last steps", formatting.figure(status.recent_loss)))
     reported = status.workers[0].reported
     tiles += [(name, formatting.figure(value)) for name, value in reported.items() if name != "loss"][:4]
     tiles += _goodput_tiles(facts.goodput, has_restarted)

@@ -137,7 +137,8 @@ class WorkerStatistics:
     def recent_loss(self) -> float | None:
         """Return the mean of the last finite losses, NaN if the very last is not finite, or None without any."""
         has_diverged = bool(self.recent_losses) and not math.isfinite(self.recent_losses[-1])
-        return math.nan if has_diverged else mean(filter(math.isfinite, self.recent_losses))
+        last = list(self.recent_losses)[-max(1, self.step // 10) :]  # A short run's first losses do not count.
+        return math.nan if has_diverged else mean(filter(math.isfinite, last))
 
     def delayed(self, delay: int, contended: bool) -> float:
         """Record a gradient's staleness and return the smoothed value."""
