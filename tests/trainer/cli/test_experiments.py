@@ -51,9 +51,15 @@ def dry_run(capsys):
     ("earlier", "given", "expected"),
     [
         ("--lr 0.1 --steps 5", "--lr 0.2", "--steps 5 --lr 0.2"),
-        ("--lr=0.1 --lr 0.3 --fast", "--lr 0.2 --fast", "--lr 0.2 --fast"),
-        ("--shift -1 --name a=b", "--shift=-2 --name c", "--shift=-2 --name c"),
-        ("optimizer.lr=0.1 +seed=1", "optimizer.lr=0.2 ++seed=2", "optimizer.lr=0.2 ++seed=2"),
+        ("--lr=0.1 --fast", "--lr 0.2 --fast", "--lr 0.2 --fast"),
+        ("--config a --config b", "--config c", "--config a --config b --config c"),
+        ("--set a=1 --set b=2", "--set b=3", "--set a=1 --set b=3"),
+        ("--set a=1", "--set b=3", "--set a=1 --set b=3"),
+        ("--options a=1 b=2", "--options a=3", "--options a=1 b=2 --options a=3"),
+        ("--config-name a lr=1", "lr=2", "--config-name a lr=2"),
+        ("--shift -1 --name a", "--shift=-2 --name c", "--shift=-2 --name c"),
+        ("optimizer.lr=0.1 +seed=1", "optimizer.lr=0.2 +seed=2", "optimizer.lr=0.2 +seed=2"),
+        ("+seed=1", "seed=2", "+seed=1 seed=2"),
         ("--layers 1 2", "--layers 3 4 5", "--layers 3 4 5"),
         ("--lr 0.1 data.txt", "--lr 0.2", "--lr 0.1 data.txt --lr 0.2"),
         ("data.txt", "data.txt --log_dir b", "data.txt data.txt --log_dir b"),
@@ -125,8 +131,19 @@ def test_branch_has_a_new_name_the_new_arguments_and_the_projects_variables(tmp_
         "run": SECOND,
         "name": "test (bbbbbbbb)",
         "step": 20,
-        "differences": ["--lr: 0.2 instead of 0.1", "spec.workers.replicas: 3 instead of 1"],
+        "differences": [
+            "--lr: 0.2 instead of 0.1",
+            "spec.workers.replicas: 3 instead of 1",
+            "env[HF_TOKEN]: given again",
+        ],
     }
+    private = dry_run("--branch runs/bbbbbbbb --env PIN=4321 --secret wandb")
+    assert "4321" not in str(private["spec"]["runPolicy"])
+    store(
+        tmp_path / "runs",
+        resource | {"metadata": resource["metadata"] | {"uid": "c" + SECOND[1:]}, "spec": private["spec"]},
+    )
+    assert dry_run("--from runs/cbbbbbbb --env PIN=4321")["spec"]["runPolicy"]["branch"]["run"] == SECOND
     assert "needs another name" in paceline("submit", "--branch", "runs/bbbbbbbb", "--name", "test", code=2)
     assert "cannot be combined" in paceline("submit", "--branch", "runs/bbbbbbbb", "--resume", code=2)
 
@@ -146,6 +163,8 @@ def test_list_filters_sorts_and_shows_the_arguments_that_differ(tmp_path, paceli
         for file in (tmp_path / "runs/test/record").glob(f"{number}*.json"):
             stored = json.loads(file.read_text())
             stored["summary"] |= {"reported": reported, "loss": loss}
+            if number == "1":  # As in a summary of release 0.6.0.
+                del stored["summary"]["labels"], stored["summary"]["command"]
             file.write_text(json.dumps(stored))
 
     def order(*options):

@@ -107,9 +107,9 @@ def test_resume_with_other_settings_points_to_a_branch(trainer):
 
 
 def test_trainer_branch_with_another_batch_size_begins_the_next_epoch(trainer):
-    output = trainer.run("larger", "--max_steps 9 --per_device_train_batch_size 4", "--branch runs/first@4")
+    output = trainer.run("larger", "--max_steps 10 --per_device_train_batch_size 4", "--branch runs/first@4")
     assert "so the next epoch begins" in output
-    assert [trainer.history("larger", "epoch")[step] for step in (4, 5, 9)] == pytest.approx([0.4, 1.2, 2.0])
+    assert [trainer.history("larger", "epoch")[step] for step in (4, 5, 10)] == pytest.approx([0.4, 1.2, 2.2])
 
 
 @pytest.mark.parametrize(
@@ -127,6 +127,14 @@ def test_branch_that_cannot_work_fails_once_and_changes_nothing(trainer, argumen
     assert message in trainer.run(name, arguments, f"--branch runs/first{step}", output, code=1)
     assert json.loads((trainer.folder / "runs" / name / "result.json").read_text())["restarts"] == []
     assert trainer.files("first") == before
+
+
+def test_branch_stays_out_of_a_folder_whose_checkpoints_have_only_the_model(trainer):
+    trainer.run("light", "--max_steps 4 --save_only_model true")
+    before = trainer.files("light")
+    arguments = "--max_steps 8 --save_only_model true --save_total_limit 1"
+    assert "give it another output folder" in trainer.run("into", arguments, "--branch runs/light", "light", code=1)
+    assert trainer.files("light") == before
 
 
 def test_lightning_branch_has_its_own_schedule_and_its_own_best_checkpoint(lightning):
@@ -151,3 +159,9 @@ def test_lightning_branch_with_more_epochs_equals_a_longer_run(lightning):
 def test_lightning_branch_with_another_batch_size_begins_the_next_epoch(lightning):
     lightning.run("larger", "--batch 4", "--branch runs/first@4")
     assert [row[:2] for row in lightning.steps("larger")] == [(5, 1), (6, 1), (7, 1)]
+
+
+def test_lightning_branch_has_its_own_patience(lightning):
+    lightning.run("stopped", "--epochs 4 --patience 1")
+    lightning.run("patient", "--epochs 4 --patience 9", "--branch runs/stopped")
+    assert [lightning.steps(name)[-1][0] for name in ("stopped", "patient")] == [12, 24]

@@ -116,3 +116,14 @@ def test_reference_model_that_a_callback_updates_is_restored():
     first.ref_model.weight.data.mul_(0.4).add_(1.0, alpha=0.6)
     state_of(second).load_state_dict(stored(state), CPU)
     assert torch.equal(second.ref_model.weight, first.ref_model.weight)
+
+
+@pytest.mark.parametrize(("is_branch", "weights"), [(False, [1, 2]), (True, [1, 9])])
+def test_branch_keeps_its_own_value_of_a_tensor_that_never_changed(is_branch, weights):
+    first, resumed, last = Callback(), Callback(), Callback()
+    first.weights, resumed.weights, last.weights = (torch.tensor([1, each]) for each in (2, 2, 9))
+    state, resumed_state = state_of(first), state_of(resumed)
+    first.average += 1
+    resumed_state.load_state_dict(stored(state), CPU)
+    state_of(last).load_state_dict(stored(resumed_state), CPU, is_branch)
+    assert (last.weights.tolist(), last.average.tolist()) == (weights, [1, 1, 1])

@@ -1,7 +1,7 @@
 """`--branch RUN[@STEP]` of `run` and `submit`: set `runPolicy.branch`, with what differs from that run."""
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -52,13 +52,15 @@ def in_submission(submission: Submission, described: Description, step: int | No
     to = earlier["spec"].get("results", {}).get("to", "")
     if not (shared or pod_settings.has_lasting_volume(earlier)):
         raise SpecError([f"--branch {run}: its checkpoints are on no volume; run with --shared-dir or --volume"])
+    if shared and (submission.storage or "").rstrip("/") != described.submitted.storage:
+        raise SpecError([f"--branch {run}: needs that run's storage, which has its checkpoints; leave --storage out"])
     document = deepcopy(submission.manifest)
     document["metadata"]["name"] = name or f"{earlier_name[: scripts.LONGEST_NAME - 7]}-{secrets.token_hex(3)}"
     document["spec"].get("results", {}).pop("resume", None)
     folder = f"{to}/{earlier_name}/{results_policy.FOLDER}" if shared else None
-    add(document, earlier, {"run": described.uid, "name": f"{earlier_name} ({run})", "folder": folder, "step": step})
-    if submission.code is not None:
-        document["spec"]["runPolicy"]["branch"]["differences"][MAX_DIFFERENCES - 1 :] = ["the code: sent again"]
+    origin = {"run": described.uid, "name": f"{earlier_name} ({run})", "folder": folder, "step": step}
+    private = [f"env[{each}]" for each in submission.private_variables]
+    add(document, earlier, origin, ["the code"] * (submission.code is not None) + private)
     return replace(submission, manifest=document)
 
 
@@ -72,14 +74,21 @@ def as_resumed(text: str, file: Path, run: str) -> str:
     return scripts.to_yaml(document)
 
 
-def add(document: Object, earlier: Object, origin: Mapping[str, Any]) -> None:
-    """Make a manifest branch from the run that had the manifest `earlier`. `origin` has the other fields."""
+def add(document: Object, earlier: Object, origin: Mapping[str, Any], again: Sequence[str] = ()) -> None:
+    """Make a manifest branch from the run that had the manifest `earlier`. `origin` has the other fields.
+
+    `again` names what is given again, but cannot be compared or must not be shown.
+    """
     document["spec"]["runPolicy"] = (document["spec"].get("runPolicy") or {}) | {"keepProgress": True}
     both = [secret_values.removed_from(each) for each in (earlier, document)]
     commands = [Description(manifest=each).command for each in both]
     rows = [(name, *values) for name, values in arguments.differences(commands).items()]
     fields = manifest_differences.differences([scripts.to_yaml({"spec": each["spec"]}) for each in both])
-    rows += [row for row in fields if not row[0].endswith((".command", ".args")) and "runPolicy.branch" not in row[0]]
-    texts = [printable(f"{name}: {new} instead of {old}", DIFFERENCE_LENGTH - 3) for name, old, new in rows]
+    left_out = ("].command", "].args", "runPolicy.branch", *again)
+    rows += [row for row in fields if not any(each in row[0] for each in left_out)]
+    changes = [f"{name}: {new} instead of {old}" for name, old, new in rows] + [
+        f"{each}: given again" for each in again
+    ]
+    texts = [printable(each, DIFFERENCE_LENGTH - 3) for each in changes]
     known = {key: value for key, value in origin.items() if value is not None}
     document["spec"]["runPolicy"]["branch"] = known | {"differences": texts[:MAX_DIFFERENCES]}

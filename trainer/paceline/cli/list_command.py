@@ -169,8 +169,10 @@ def _merged(live: Sequence[Row], stored: Sequence[Row]) -> list[Row]:
         # The status leaves out a value that is not finite, and may lack the last ones of a training that has ended.
         own, recorded = row.figures.reported, other.figures.reported
         reported = own | recorded if other.figures.result else recorded | own
-        figures = msgspec.structs.replace(row.figures, reported=reported, loss=other.figures.loss or row.figures.loss)
-        return replace(row, address=other.address, figures=figures)
+        loss = row.figures.loss if other.figures.loss is None else other.figures.loss
+        return replace(
+            row, address=other.address, figures=msgspec.structs.replace(row.figures, reported=reported, loss=loss)
+        )
 
     by_uid = {row.uid: row for row in stored}
     existing = {row.uid for row in live}

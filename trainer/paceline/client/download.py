@@ -42,9 +42,8 @@ class Download:
     ) -> None:
         self.target = target
         try:
-            self._wanted = {
-                each: GitIgnoreSpec.from_lines([f"/{PurePosixPath(each)}"]) for each in paths if each != "."
-            }
+            patterns = {each: "*" if each == "." else f"/{PurePosixPath(each)}" for each in paths}
+            self._wanted = {each: GitIgnoreSpec.from_lines([pattern]) for each, pattern in patterns.items()}
         except ValueError as error:
             raise SpecError([f"{error}; correct that pattern"]) from None
         self._wants_weights = any(map(self._is_wanted, weight_files.WHOLE))

@@ -59,6 +59,8 @@ def as_submitted(described: Description) -> Object | None:
             ):
                 del variable["valueFrom"]
                 variable["value"] = HIDDEN
+        if branch := document["spec"].get("runPolicy", {}).get("branch"):  # The job needs no value of these texts.
+            branch["differences"] = [PLACEHOLDER.sub(HIDDEN, each) for each in branch.get("differences", ())]
         shared_dirs.unmount(document)
         shared_claims.remove_placement(document)
         if document["spec"].get("results") == {}:  # --follow adds it.

@@ -27,6 +27,7 @@ NO_SAVE = (
 SAME_FOLDER = "the script would write into {folder}, which has that run's checkpoints; give it another output folder"
 SEVERAL_CALLS = "that run has trained several models, and this call begins like none of them"
 OTHER_SCHEDULER = "Paceline cannot move a {name} to that step; use a scheduler of torch.optim"
+OUTPUT = "output"  # The file in a call's folder that names the folder of the script's checkpoints.
 NO_STEP_LEFT = "this training would end there; give it more steps or epochs"
 
 
@@ -34,6 +35,7 @@ def origin(branch: Mapping[str, Any], own_folder: Path, output: Path, own: Ident
     """Return the earlier training's save, given `StopSettings.branch`. Raises OSError, or ValueError with the fix."""
     folder, files = _folders(branch, own_folder)
     calls = saves.calls_in(folder) if folder.is_dir() else []
+    taken = [Path(_moved_path(each.read_text(), files)) for call in calls for each in call.glob(OUTPUT)]
     found = [_moved(save, files) for call in calls for save in saves.of_call(call)]
     usable = sorted((each for each in found if not each.problem()), key=lambda each: each.record.step)
     if len({each.folder.parent for each in usable}) > 1:
@@ -44,7 +46,8 @@ def origin(branch: Mapping[str, Any], own_folder: Path, output: Path, own: Ident
     if not (chosen := [each for each in usable if step in (None, each.record.step)]):
         steps = ", ".join(dict.fromkeys(str(each.record.step) for each in usable))
         raise ValueError(f"it has checkpoints only at the steps {steps}" if steps else NO_SAVE)
-    if any(output.resolve() in each.checkpoint.resolve().parents for each in usable):
+    taken += [parent for each in usable for parent in each.checkpoint.parents]
+    if output.is_dir() and output.resolve() in map(Path.resolve, taken):
         raise ValueError(SAME_FOLDER.format(folder=output))
     return chosen[-1]
 
@@ -65,13 +68,13 @@ def _folders(branch: Mapping[str, Any], own_folder: Path) -> tuple[Path, Path | 
 
 def _moved(save: Save, files: Path | None) -> Save:
     """Return a save whose paths in the working directory lead to `files` instead."""
-
-    def moved(path: str) -> str:
-        return str(files / Path(path).relative_to(Path.cwd())) if files and Path.cwd() in Path(path).parents else path
-
     record = save.record
-    described = {moved(path): each for path, each in record.files.items() if path == record.checkpoint}
-    return Save(save.folder, replace(record, checkpoint=moved(record.checkpoint), files=described))
+    described = {_moved_path(path, files): each for path, each in record.files.items() if path == record.checkpoint}
+    return Save(save.folder, replace(record, checkpoint=_moved_path(record.checkpoint, files), files=described))
+
+
+def _moved_path(path: str, files: Path | None) -> str:
+    return str(files / Path(path).relative_to(Path.cwd())) if files and Path.cwd() in Path(path).parents else path
 
 
 class OwnSettings:

@@ -103,6 +103,7 @@ class FrameworkCall:
         self.part: RankPart | None = None  # Of the save from which this call resumes, until it is restored.
         self.state: KeptState | None = None  # It exists after `set_up`, unless the script's objects are unreadable.
         self.own_settings: OwnSettings | None = None  # For a branch, the adapter notes them before anything is loaded.
+        self.is_of_branch = bool(keeper.settings.branch)  # Also once it resumes from a save of its own.
         self._keeper = keeper
         self._device = device
         self._group = process_group.current()
@@ -191,7 +192,7 @@ class FrameworkCall:
         with self.loading():
             if self.state is None:
                 raise ValueError(self._unreadable)
-            self.state.restore(self.part)
+            self.state.restore(self.part, self.plan.is_branch)
             if self.plan.is_branch:
                 self._apply_own_settings()
         self._keeper.has_begun = True

@@ -64,7 +64,7 @@ class KeptState:
         with file.open("wb") as opened:  # Unlike a path, this is never deferred.
             torch.save(part, opened)
 
-    def restore(self, part: RankPart) -> None:
+    def restore(self, part: RankPart, is_branch: bool = False) -> None:
         """Restore what the framework has left out, and compare all with the save. Raises ValueError if it differs.
 
         A schedule may have advanced between a checkpoint of the script's own and this part, so it is restored too.
@@ -82,7 +82,7 @@ class KeptState:
                 tensors[name].requires_grad_(is_trained)
         for module, is_training in zip(self.model.modules(), part.values["training"], strict=True):
             module.training = is_training
-        self.script.load_state_dict(part.script, self._device)
+        self.script.load_state_dict(part.script, self._device, is_branch)
         loaded = self._digests(fingerprints.of_model(self.model))
         if different := [name for name, expected in part.digests.items() if loaded.get(name) != expected]:
             more = f", nor were {len(different) - 1} other values" if different[1:] else ""

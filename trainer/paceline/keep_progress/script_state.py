@@ -91,12 +91,18 @@ class ScriptState:
                 (path, slots[path].parent, slots[path].key, plain_values.encode(changed[path])) for path in changed
             ],
             "digests": tensors,
+            "constant": sorted(tensors.keys() - self._changed),
         }
 
-    def load_state_dict(self, state: Mapping[str, Any], device: torch.device) -> None:
-        """Restore a result of `state_dict`. Raises ValueError if the state then differs from the saved one."""
+    def load_state_dict(self, state: Mapping[str, Any], device: torch.device, is_branch: bool = False) -> None:
+        """Restore a result of `state_dict`. Raises ValueError if the state then differs from the saved one.
+
+        A branch keeps its own value of each tensor that the training has never changed, because that is a setting.
+        """
+        constant = set(state["constant"])
+        own = constant if is_branch else set()
         slots, owners, _ = self._search(enters_dicts=True)
-        for path, parent, key, encoded in state["values"]:
+        for path, parent, key, encoded in (each for each in state["values"] if each[0] not in own):
             if parent not in owners:
                 raise ValueError(NOT_RESTORABLE.format(path=parent))
             current = slots[path].value if path in slots else None
@@ -104,10 +110,10 @@ class ScriptState:
                 generators.set_state(current, plain_values.merged(None, encoded, device))
             elif (value := plain_values.merged(current, encoded, device)) is not current or path not in slots:
                 _assign(owners[parent], key, value)
-            self._changed.add(path)
+            self._changed |= {path} - constant
         slots = self._search().slots
         for path, expected in state["digests"].items():
-            if path not in slots or _digest(slots[path].value) != expected:
+            if path not in own and (path not in slots or _digest(slots[path].value) != expected):
                 raise ValueError(DIFFERS.format(path=path))
 
     def _search(self, enters_dicts: bool = False) -> FoundState:

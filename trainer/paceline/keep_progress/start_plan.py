@@ -61,6 +61,7 @@ def _plan(settings: StopSettings, position: int, call: CallDescription) -> Start
     data = identity.sample_data(call.loaders)
     own = identity.of_call(call.model, data, call.settings)
     call_folder = saves.begin_call(folder, "-".join(own), settings.start)
+    (call_folder / branch.OUTPUT).write_text(str(call.outputs[0]))
     token = os.urandom(4).hex()  # The script's random state must not change.
     plan = StartPlan(call=str(call_folder), token=token, is_data_random=data.is_random)
     refused = None

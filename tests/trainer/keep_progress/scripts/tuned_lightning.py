@@ -5,10 +5,10 @@ import os
 
 import lightning
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 
 parser = argparse.ArgumentParser()
-for name, default in {"out": "", "lr": 0.01, "epochs": 2, "batch": 2, "period": 30}.items():
+for name, default in {"out": "", "lr": 0.01, "epochs": 2, "batch": 2, "period": 30, "patience": 99}.items():
     parser.add_argument(f"--{name}", type=type(default), default=default)
 args = parser.parse_args()
 
@@ -41,7 +41,11 @@ trainer = lightning.Trainer(
     devices=1,
     num_nodes=int(os.environ["WORLD_SIZE"]),
     max_epochs=args.epochs,
-    callbacks=[best, ModelCheckpoint(args.out, "{step}", every_n_train_steps=4, save_top_k=-1)],
+    callbacks=[
+        best,
+        EarlyStopping("val_loss", min_delta=99, patience=args.patience),
+        ModelCheckpoint(args.out, "{step}", every_n_train_steps=4, save_top_k=-1),
+    ],
     logger=False,
     enable_progress_bar=False,
 )

@@ -14,10 +14,13 @@ def replaced(command: Sequence[str], words: Sequence[str]) -> list[str]:
     """Return a command with more words at its end, and without the script's earlier options of the same names.
 
     An earlier option stays if it is followed by more words than the new one, because those may be other arguments.
+    So does one that occurs several times, because the script may collect its values.
     """
-    given = {_name(group): len(_values(group)) for group in _groups(words) if OPTION.fullmatch(group[0])}
+    given = {_key(group): len(_values(group)) for group in _groups(words) if OPTION.fullmatch(group[0])}
     start = _first_argument(command)
-    kept = (group for group in _groups(command[start:]) if len(_values(group)) > given.get(_name(group), -1))
+    earlier = _groups(command[start:])
+    keys = list(map(_key, earlier))
+    kept = (each for each in earlier if keys.count(_key(each)) > 1 or len(_values(each)) > given.get(_key(each), -1))
     return [*command[:start], *(word for group in kept for word in group), *words]
 
 
@@ -43,8 +46,8 @@ def _groups(words: Sequence[str]) -> list[list[str]]:
     groups: list[list[str]] = []
     for word in words:
         takes_values = bool(groups) and groups[-1][0].startswith("-") and "=" not in groups[-1][0]
-        is_value = not OPTION.fullmatch(word) or (len(groups[-1]) == 1 and word[0] != "-" if groups else False)
-        if takes_values and is_value:
+        is_pair = takes_values and not word.startswith("-") and all("=" in each for each in groups[-1][1:])
+        if is_pair or (takes_values and not OPTION.fullmatch(word)):
             groups[-1].append(word)
         else:
             groups.append([word])
@@ -52,7 +55,12 @@ def _groups(words: Sequence[str]) -> list[list[str]]:
 
 
 def _name(group: Sequence[str]) -> str:
-    return group[0].partition("=")[0].lstrip("+")
+    return group[0].partition("=")[0]
+
+
+def _key(group: Sequence[str]) -> tuple[str, ...]:
+    """Return what an option sets: its name, and the key of each value such as that of `--set KEY=VALUE`."""
+    return _name(group), *(each.partition("=")[0] for each in _values(group) if "=" in each)
 
 
 def _values(group: Sequence[str]) -> list[str]:

@@ -20,7 +20,7 @@ from paceline.base.transport.messages import plain
 from paceline_core.errors import ProtocolError
 
 MAGIC = b"PACE"
-WIRE_VERSION = 3
+WIRE_VERSION = 4
 LAYOUT = struct.Struct("!4sBBH16sIIQQIQ")
 HEADER_BYTES = LAYOUT.size
 CONTROL_LIMIT = 8 << 20  # Bytes of JSON per frame, enough for the signature of about 50,000 parameters.

@@ -179,8 +179,9 @@ class KeptFit:
             self._keeper.cannot_keep(reason)
         elif call.begin(trainer.world_size, trainer.lightning_module, describe):
             self._wrap_loops()
-        if call.plan.is_branch:  # The earlier run's best checkpoints are not this one's to load or to delete.
-            self._unranked = [(each, deepcopy(each.state_dict())) for each in trainer.checkpoint_callbacks]
+        if call.plan.is_branch:  # The earlier run's best checkpoints, scores and patience are not this one's.
+            ranking = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
+            self._unranked = [(each, deepcopy(each.state_dict())) for each in ranking]
         if call.checkpoint and "weights_only" in inspect.signature(original).parameters and not any(arguments):
             arguments = (False,)  # The training has written this file, whose hyperparameters may be of any class.
         with call.loading():

@@ -148,6 +148,8 @@ class KeptTrainer:
             if call.part.has_all_trained(trainer.model):
                 wrappers.enter_context(replaced(trainer, _load_from_checkpoint=do_nothing))
             self._loading.enter_context(call.loading())
+            if call.is_of_branch and trainer.args.max_steps > 0:
+                wrap(trainer, set_initial_training_values=partial(_with_more_epochs, call.part.loop))
         if call.plan.is_branch:
             wrap(trainer, create_scheduler=self._note_own_settings)
             self._place_branch()
@@ -360,3 +362,9 @@ class KeptTrainer:
 
     def _has_length(self) -> bool:
         return not isinstance(getattr(self._loader, "dataset", None), torch.utils.data.IterableDataset)
+
+
+def _with_more_epochs(loop: dict[str, Any], original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    """Wrap the method that counts the epochs for `max_steps`. It assumes that each earlier epoch has had all steps."""
+    epochs, *others = original(*arguments, **keywords)
+    return min(sys.maxsize, epochs + loop["epoch"]), *others

@@ -21,6 +21,7 @@ from paceline.launch.record.stored_record import StoredRecord
 from paceline_core.diagnosis.reported import evaluation_loss
 from paceline_core.errors import PacelineError, SpecError, StoreUnreachable
 from paceline_core.manifest.record_policy import FOLDER, WITNESSES
+from paceline_core.story import description
 from paceline_core.story.summary import RunSummary
 
 SUMMARY_BYTES = 128 << 10
@@ -69,9 +70,15 @@ def _of_summary(folder: RecordFolder) -> tuple[str, RunSummary] | None:
     while earlier and not evaluation_loss(stored.summary.reported) and (before := _read_summary(folder, earlier.pop())):
         reported = before.summary.reported | stored.summary.reported
         stored = replace(stored, summary=replace(stored.summary, reported=reported))
+    record = StoredRecord(folder.url)
+    if not stored.summary.command:  # Release 0.6.0 has stored it and the labels only in the description.
+        own = description.merged(
+            *(record.state(each).description for each in record.writers(writer.attempt, writer.pod))
+        )
+        stored = replace(stored, summary=replace(stored.summary, labels=own.labels, command=own.command))
     if stored.summary.result and stored.has_ended:
         return stored.namespace, stored.summary
-    outcomes = StoredRecord(folder.url).outcomes(writer.attempt)
+    outcomes = record.outcomes(writer.attempt)
     latest = {each.pod: outcomes[each] for each in sorted(outcomes)}.values()
     if stored.summary.result or (latest and not stored.has_ended) or set(latest) - {layout.SUCCEEDED}:
         return None  # After a failure or a stop, another witness may know more.
