@@ -346,9 +346,8 @@ def _manifest_text(options: argparse.Namespace) -> str:
     """Return the manifest that the options name, or generate one for their script. Call it once: it may be a pipe."""
     script = script_options.script_of(options)
     text = manifest.text(options.file) if script is None else scripts.to_yaml(script.manifest())
-    if others := manifest.other_objects(
-        text, options.file
-    ):  # The run's copy must not hold them, as one may be a Secret.
+    # The run's copy must not hold them, as one may be a Secret.
+    if others := manifest.other_objects(text, options.file):
         text = scripts.to_yaml(manifest.document(text, options.file))
         standard_streams.say(printable(f"{options.file}: ignored in a local run: {', '.join(others)}", LONGEST))
     return text

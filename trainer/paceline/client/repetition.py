@@ -65,12 +65,7 @@ def as_submitted(described: Description) -> Object | None:
         shared_claims.remove_placement(document)
         if document["spec"].get("results") == {}:  # --follow adds it.
             del document["spec"]["results"]
-    except (
-        KeyError,
-        TypeError,
-        AttributeError,
-        SpecError,
-    ):  # A pod has written the description, so it may be malformed.
+    except (KeyError, TypeError, AttributeError, SpecError):  # A pod has written it, so it may be malformed.
         return None
     return document
 

@@ -26,9 +26,8 @@ MAX_DEPTH = 12
 SMALL_ELEMENTS = 1 << 14
 SMALL_ITEMS = 100
 MAX_ITEMS = 10_000  # A larger container of objects is data.
-CLOCK = re.compile(
-    r"(^|_)(time|timestamp|clock|start|started|t0|tic)($|_)"
-)  # A reading means nothing in another process.
+# A reading means nothing in another process.
+CLOCK = re.compile(r"(^|_)(time|timestamp|clock|start|started|t0|tic)($|_)")
 NOT_RESTORABLE = "{path} was created during the training, so a restart could not restore it; create it before"
 DIFFERS = "{path} differs from the saved one"
 

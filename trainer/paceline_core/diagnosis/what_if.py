@@ -35,9 +35,8 @@ class StepTimeLosses(NamedTuple):
 
     seconds: float
     workers: list[int]
-    excess: dict[
-        FindingCause, list[float]
-    ]  # How much longer each worker took. It is negative where a worker was faster.
+    # How much longer each worker took. It is negative where a worker was faster.
+    excess: dict[FindingCause, list[float]]
     lost: dict[FindingCause, list[float]]  # How much of the step each worker's excess cost.
     shared: dict[FindingCause, float]  # What all workers lost alike.
     routine: dict[FindingCause, float]  # The compute time and the time between steps of the ideal step.

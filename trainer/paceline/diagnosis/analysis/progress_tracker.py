@@ -88,9 +88,8 @@ class ProgressTracker:
         self._ended_after: int | None = 0
         self._lost_work: list[HealthWarning] = []
         self._earlier_ledger: Ledger | None = None  # If this start follows another one.
-        self._recent = deque[ReportedStep](
-            maxlen=RECENT_STEPS
-        )  # Of rank 0. A save may be reported after its next step.
+        # Of rank 0. A save may be reported after its next step.
+        self._recent = deque[ReportedStep](maxlen=RECENT_STEPS)
         self._next_steps: dict[int, FirstStep] = {}  # By the step before: that of a save, or 0.
         self._is_measured_only = False
         self._slow_lines: tuple[SlowLine, ...] = ()

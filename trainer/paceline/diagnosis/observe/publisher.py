@@ -16,10 +16,11 @@ from paceline_core.failures.states import Explanation, FailureCause
 from paceline_core.result import Result
 
 FORMAT = {"format": 1}
+# These can be told without the logs of the other ranks.
 OWN_FAULTS = (
     FailureCause.EXCEPTION,
     FailureCause.OUT_OF_MEMORY,
-)  # These can be told without the logs of the other ranks.
+)
 
 
 class Publisher:

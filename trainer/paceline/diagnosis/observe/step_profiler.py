@@ -206,9 +206,8 @@ class StepProfiler:
 
     def _drop_if_abandoned(self) -> None:
         request = self._request
-        if (
-            request is None or request.state is ProfileState.EXPORTING
-        ):  # An export holds the GIL, which delays the polls.
+        # An export holds the GIL, which delays the polls.
+        if request is None or request.state is ProfileState.EXPORTING:
             return
         if self._clock() - request.polled_at > profiling.ABANDONED_SECONDS:
             self._drop()

@@ -211,9 +211,8 @@ class KeptTrainer:
         assert self._call.part is not None
         loop = self._call.part.loop
         args = self._trainer.args
-        epoch, fraction = divmod(
-            loop["state"]["epoch"], 1
-        )  # A training that has ended within an epoch continues there.
+        # A training that has ended within an epoch continues there.
+        epoch, fraction = divmod(loop["state"]["epoch"], 1)
         is_same = loop["state"]["train_batch_size"] == args.train_batch_size
         is_same &= self._call.part.data["batches"] % args.gradient_accumulation_steps == 0
         loop["is_within_epoch"] = bool(fraction) and self._call.keeps_position(is_same)

@@ -74,9 +74,8 @@ class ReportServer:
     states: CheckpointController
     decided_steps: Callable[[int], int]
     mirror: SnapshotMirror | None
-    snapshot_source: Callable[[int], int] = lambda worker: (
-        worker
-    )  # Returns the rank whose snapshot a worker resumes from.
+    # Returns the rank whose snapshot a worker resumes from.
+    snapshot_source: Callable[[int], int] = lambda worker: worker
 
     def __post_init__(self) -> None:
         self._membership = membership = self.plane.membership

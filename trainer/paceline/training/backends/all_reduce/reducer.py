@@ -469,9 +469,8 @@ class Reducer:
         elif self._queued:
             self._queued = False
             has_some = any(self._fired)
-            self._notes_each = has_some and any(
-                self._missing
-            )  # An incomplete bucket does not report its last gradient.
+            # An incomplete bucket does not report its last gradient.
+            self._notes_each = has_some and any(self._missing)
             if self._notes_each:
                 self._waits.gradient_ready(self._parameters[0])
             # torch.autograd.grad may run on one worker alone, so it must not start a reduction.

@@ -45,10 +45,11 @@ NOT_SAVED = (
     "weights.safetensors and checkpoints. Loading such a copy fails: to keep the best weights or an average, create "
     "the table without device='meta'"
 )
+# The first changes rows in the forward pass, and torch refuses the second.
 OPTIONS = (
     "max_norm",
     "scale_grad_by_freq",
-)  # The first changes rows in the forward pass, and torch refuses the second.
+)
 
 
 class TableOwner(Protocol):
