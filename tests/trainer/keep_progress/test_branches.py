@@ -130,7 +130,9 @@ def test_branch_that_cannot_work_fails_once_and_changes_nothing(trainer, argumen
 
 
 def test_branch_stays_out_of_a_folder_whose_checkpoints_have_only_the_model(trainer):
-    trainer.run("light", "--max_steps 4 --save_only_model true")
+    # The script fails as it exports the model, so that Paceline's own save stays.
+    (trainer.folder / "light/model.safetensors").mkdir(parents=True)
+    trainer.run("light", "--max_steps 4 --save_only_model true", code=1)
     before = trainer.files("light")
     arguments = "--max_steps 8 --save_only_model true --save_total_limit 1"
     assert "give it another output folder" in trainer.run("into", arguments, "--branch runs/light", "light", code=1)

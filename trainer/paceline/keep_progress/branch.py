@@ -22,7 +22,7 @@ from paceline.keep_progress.saves import Save
 
 NO_SAVE = (
     "Paceline has no record of a checkpoint of it; it has them for a Trainer or Lightning script that ran with "
-    "--keep-progress and saved to a volume"
+    "--keep-progress and saved the model and the optimizer to a volume"
 )
 SAME_FOLDER = "the script would write into {folder}, which has that run's checkpoints; give it another output folder"
 SEVERAL_CALLS = "that run has trained several models, and this call begins like none of them"
@@ -38,6 +38,9 @@ def origin(branch: Mapping[str, Any], own_folder: Path, output: Path, own: Ident
     taken = [Path(_moved_path(each.read_text(), files)) for call in calls for each in call.glob(OUTPUT)]
     found = [_moved(save, files) for call in calls for save in saves.of_call(call)]
     usable = sorted((each for each in found if not each.problem()), key=lambda each: each.record.step)
+    taken += [parent for each in usable for parent in each.checkpoint.parents]
+    if output.is_dir() and output.resolve() in map(Path.resolve, taken):
+        raise ValueError(SAME_FOLDER.format(folder=output))
     if len({each.folder.parent for each in usable}) > 1:
         usable = [each for each in usable if each.folder.parent.name.startswith(f"{own.weights}-{own.data}-")]
         if len({each.folder.parent for each in usable}) != 1:
@@ -46,9 +49,6 @@ def origin(branch: Mapping[str, Any], own_folder: Path, output: Path, own: Ident
     if not (chosen := [each for each in usable if step in (None, each.record.step)]):
         steps = ", ".join(dict.fromkeys(str(each.record.step) for each in usable))
         raise ValueError(f"it has checkpoints only at the steps {steps}" if steps else NO_SAVE)
-    taken += [parent for each in usable for parent in each.checkpoint.parents]
-    if output.is_dir() and output.resolve() in map(Path.resolve, taken):
-        raise ValueError(SAME_FOLDER.format(folder=output))
     return chosen[-1]
 
 
