@@ -27,8 +27,9 @@ def asked(account: str, objects: list[Object]) -> tuple[set[Right], list[str]]:
         used.add((reference.get("apiGroup", ""), resource, event["verb"]))
         answer = event["responseStatus"]
         deprived = any(lost <= event["stageTimestamp"] <= granted_again for lost, granted_again in without)
-        if answer.get("code") == 403 and "PodSecurity" not in answer["message"] and not deprived:
-            forbidden.append(answer["message"])
+        message = answer.get("message", event["requestURI"])  # The log lacks it for some requests.
+        if answer.get("code") == 403 and "PodSecurity" not in message and not deprived:
+            forbidden.append(message)
     return used, forbidden
 
 

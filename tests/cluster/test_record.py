@@ -86,13 +86,13 @@ def check_page(page_file, name):
         page = playwright.chromium.launch(executable_path=BROWSER).new_page(viewport={"width": 1200, "height": 900})
         page.context.set_offline(True)
         page.goto(page_file.as_uri())
-        story = page.locator("section").first
-        assert story.locator("h2").inner_text() == "What happened"
+        assert page.locator("section h2").first.inner_text() == "Workers"
+        story = page.locator("section", has=page.get_by_role("heading", name="What happened"))
         assert story.locator("figcaption").all_inner_texts()[-1] == "Gradient latency"
         assert story.locator("figure").count() == 3
         if PICTURES and name == "mine":
             box = story.bounding_box()
-            clip = {"x": 0, "y": 0, "width": 1200, "height": box["y"] + box["height"] + 12}
+            clip = {"x": 0, "y": box["y"] - 12, "width": 1200, "height": box["height"] + 24}
             page.screenshot(path=Path(PICTURES, "report-story.png"), full_page=True, clip=clip)
         for number, link, text in (
             (1, "log", "a damaged sample"),
