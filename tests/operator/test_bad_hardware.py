@@ -157,9 +157,13 @@ def test_busy_gpu_is_broken_hardware_only_on_a_marked_node(is_marked: bool) -> N
     ("output", "meaning", "recreated"),
     [
         ("HW Exception by GPU node-4 (Agent handle: 0x1000) reason :GPU Hang", "its GPU has hung", ["worker-1"]),
-        (" 33%|##Memory access fault by GPU node-3 (Agent handle: 0x1000) on address 0x2000.", "illegal memory access", []),
+        (
+            " 33%|##Memory access fault by GPU node-3 (Agent handle: 0x1000) on address 0x2000.",
+            "illegal memory access",
+            [],
+        ),
     ],
-)  # fmt: skip
+)
 def test_abort_by_rocm_is_the_workers_own_failure(output: str, meaning: str, recreated: list[str]) -> None:
     output += "\nFatal Python error: Aborted\n"
     assert list(symptoms.of_aborts(output)) == [None]  # The number after "node" is no rank.

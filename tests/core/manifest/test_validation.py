@@ -290,9 +290,12 @@ CHECKPOINT = {"to": "/data", "everySteps": 10}
         ("checkpoint.everySteps", {"checkpoint": CHECKPOINT | {"everySteps": "1k"}}),
         ("checkpoint.everySeconds", {"checkpoint": {"to": "/data", "everySeconds": "10m"}}),
         ("gang.scheduler", {"gang": {"scheduler": "volcano", "queue": "team"}}),
-        ("runPolicy.keepProgress", {"topology": "AllReduce", "runPolicy": {"keepProgress": "ture", "extraSaveSeconds": 60}}),
+        (
+            "runPolicy.keepProgress",
+            {"topology": "AllReduce", "runPolicy": {"keepProgress": "ture", "extraSaveSeconds": 60}},
+        ),
     ],
-)  # fmt: skip
+)
 def test_one_wrong_value_gets_one_error(field: str, changes: dict[str, Any]) -> None:
     document = manifest(**changes)
     document["spec"] = {name: value for name, value in document["spec"].items() if value is not None}

@@ -77,11 +77,19 @@ def write_profile(settings):
     ("settings", "endpoint", "is_virtual"),
     [
         ("services = own\n[services own]\ns3 =\n  endpoint_url = http://localhost:2", "http://localhost:2", False),
-        ("endpoint_url = http://localhost:1\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://localhost:2", "http://localhost:2", False),
-        ("endpoint_url = http://localhost:1\nservices = own\n[services own]\nsts =\n  endpoint_url = http://localhost:2", "http://localhost:1", False),
+        (
+            "endpoint_url = http://localhost:1\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://localhost:2",
+            "http://localhost:2",
+            False,
+        ),
+        (
+            "endpoint_url = http://localhost:1\nservices = own\n[services own]\nsts =\n  endpoint_url = http://localhost:2",
+            "http://localhost:1",
+            False,
+        ),
         ("endpoint_url = http://localhost:1\ns3 =\n  addressing_style = virtual", "http://team.localhost:1", True),
     ],
-)  # fmt: skip
+)
 def test_profile_chooses_the_endpoint_as_the_aws_command_does(use_profile, settings, endpoint, is_virtual):
     use_profile("keys", "")
     write_profile(settings)
