@@ -3204,7 +3204,7 @@ spec:
                     description: Time spent on productive training.
                   lostSeconds:
                     type: object
-                    description: 'Time lost: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown.'
+                    description: 'Time lost: pending, startup, restart, rework, straggler, absent, data, shutdown.'
                     additionalProperties:
                       type: number
                       description: Seconds.

@@ -132,8 +132,8 @@ PRODUCTIVE = Metric(
 BADPUT = Metric(
     "paceline_training_badput_seconds_total",
     C,
-    "Time lost, by reason: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown. Lost "
-    "and productive time add up to the wall time, excluding suspensions.",
+    "Time lost, by reason: pending, startup, restart, rework, straggler, absent, data, shutdown. Lost and "
+    "productive time add up to the wall time, excluding suspensions.",
     (*TRAINING, "reason"),
 )
 ATTEMPTS = Metric("paceline_training_attempts", G, "Number of attempts, including the current one.", TRAINING)

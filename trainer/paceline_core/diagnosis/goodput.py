@@ -20,7 +20,6 @@ class Loss(StrEnum):
     STARTUP = "startup"  # Processes are starting and joining.
     RESTART = "restart"  # From a failure until all workers train again.
     REWORK = "rework"  # Replayed steps, and steps whose gradients were rejected.
-    CHECKPOINT = "checkpoint"
     STRAGGLER = "straggler"
     ABSENT = "absent"  # Workers were lost while the others continued.
     DATA = "data"

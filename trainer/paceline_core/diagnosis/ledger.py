@@ -126,7 +126,7 @@ class Ledger:
     )
     lost: Annotated[
         SecondsByReason,
-        "Time lost: pending, startup, restart, rework, checkpoint, straggler, absent, data, shutdown.",
+        "Time lost: pending, startup, restart, rework, straggler, absent, data, shutdown.",
         InStatus("lostSeconds", always=True),
     ] = field(default_factory=dict)
     reported: Annotated[

@@ -12,7 +12,7 @@ PHASES = {  # Phases of a step.
     "checkpoint": "#a03d74",
     "other": "#aab2bd",
 }
-LOSSES = {  # Reasons for lost time. Checkpoint and data use the colours above.
+LOSSES = {  # Reasons for lost time. Data uses the colour above.
     "straggler": "#f0b429",
     "startup": "#8fb4ef",
     "restart": "#d1463d",
