@@ -193,3 +193,24 @@ def test_save_that_would_not_fit_is_warned_of_with_a_grace_period_that_would():
     assert resume.slow_save(20.0, 5.0, grace=30.0) == []
     (warning,) = resume.slow_save(40.0, 5.0, grace=30.0)
     assert "terminationGracePeriodSeconds to at least 90" in warning.message
+
+
+def test_save_beside_many_checkpoints_reads_few_records(starts, monkeypatch):
+    for step in range(1, 101):
+        starts.save(step)
+    read, read_text = [], Path.read_text
+    monkeypatch.setattr(Path, "read_text", lambda path, **options: read.append(path) or read_text(path, **options))
+    state = random.getstate()
+    starts.save(101)
+    assert 0 < [each.name for each in read].count(saves.RECORD) <= 2 * saves.EXAMINED_SAVES
+    assert random.getstate() == state
+    assert [each.record.step for each in saves.of_call(Path(starts.plan.call))] == list(range(101, 0, -1))
+
+
+def test_saves_of_deleted_checkpoints_are_removed_although_the_script_keeps_many(starts):
+    for step in range(1, 301):
+        starts.save(step)
+        (starts.folder / f"out/checkpoint-{step - 30}").unlink(missing_ok=True)
+    steps = [each.record.step for each in saves.of_call(Path(starts.plan.call))]
+    assert steps[:30] == list(range(300, 270, -1))
+    assert min(steps) > 200

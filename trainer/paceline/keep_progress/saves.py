@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from itertools import count, islice
@@ -37,6 +38,8 @@ REJECTED = "rejected"
 FORMAT = 2  # Format 1 is that of `released_checkpoints.py`.
 KEPT_SAVES = 2  # Of each call.
 KEPT_CALLS = 16
+# A script may keep thousands of checkpoints, so a save examines only this many of the newest and as many others.
+EXAMINED_SAVES = 12
 
 
 @dataclass(frozen=True)
@@ -106,12 +109,12 @@ def begin_call(folder: Path, identity: str, start: str) -> Path:
 
 def calls_in(folder: Path) -> list[Path]:
     """Return the folders of a training's calls."""
-    return [each for each in folder.iterdir() if each.is_dir()]
+    return [Path(each) for each in os.scandir(folder) if each.is_dir()]
 
 
 def of_call(call: Path) -> list[Save]:
     """Return a call's complete saves, newest first. Raises OSError."""
-    return sorted(_complete(call), key=lambda each: (each.record.step, each.record.is_last, each.folder), reverse=True)
+    return _complete(call.glob("*"))
 
 
 def part_of(folder: Path, rank: int) -> Path:
@@ -131,12 +134,15 @@ def commit(
     files = {name: checkpoint_files.describe(folder / name, checkpoint_files.names_in(folder / name)) for name in names}
     save = Save(folder, SaveRecord(step, names[0], files, is_last, is_extra))
     (folder / RECORD).write_text(json_text.dumps(asdict(save.record)))
-    older = [each for each in of_call(folder.parent) if each.folder != folder]
+    others = sorted(calls_in(folder.parent), key=lambda each: -int(each.name.split("-")[0]))
+    if len(others) > 2 * EXAMINED_SAVES:  # The module's own generator belongs to the script.
+        others[EXAMINED_SAVES:] = random.SystemRandom().sample(others[EXAMINED_SAVES:], EXAMINED_SAVES)
+    older = _complete(each for each in others if each != folder)
     kept = {folder, *islice((each.folder for each in older if not each.problem()), KEPT_SAVES - 1)}
     # These hold only the ranks' parts. A checkpoint that is written again, such as last.ckpt, has only the new save.
     kept |= {each.folder for each in older if each.is_of_script and each.record.checkpoint != names[0]}
     _, token, number = folder.name.split("-")
-    for other in calls_in(folder.parent):
+    for other in others:
         _, other_token, other_number = other.name.split("-")
         is_later = other_token == token and other_number > number  # Another rank may already be writing it.
         if other not in kept and not is_later:
@@ -187,8 +193,10 @@ def note_success(folder: Path, attempt: str, worker: int, workers: int) -> None:
             folder.parent.rmdir()
 
 
-def _complete(call: Path) -> Iterator[Save]:
-    for file in call.glob(f"*/{RECORD}"):
-        with suppress(FileNotFoundError, ValueError, TypeError):
-            if (record := SaveRecord(**json.loads(file.read_text()))).format == FORMAT:
-                yield Save(file.parent, record)
+def _complete(folders: Iterable[Path]) -> list[Save]:
+    found = []
+    for folder in folders:
+        with suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError):
+            if (record := SaveRecord(**json.loads((folder / RECORD).read_text()))).format == FORMAT:
+                found.append(Save(folder, record))
+    return sorted(found, key=lambda each: (each.record.step, each.record.is_last, each.folder), reverse=True)
