@@ -187,7 +187,8 @@ def test_make_release_sets_the_version_everywhere(tmp_path: Path) -> None:
     version = f"(^|[^0-9]){re.escape(paceline.__version__)}"
     search = ["git", "grep", "-lE", version, "--", ":!tests/releases/fixtures"]  # Those never change.
     # These hold the versions of other projects.
-    for name in ("benchmarks/peers.py", "benchmarks/slow_lines/__init__.py", "docs/benchmarks.md"):
+    lock = "tests/observability/grafana_library/package-lock.json"
+    for name in ("benchmarks/peers.py", "benchmarks/slow_lines/__init__.py", "docs/benchmarks.md", lock):
         assert (tmp_path / name).read_text() == (ROOT / name).read_text()
         search.append(f":!{name}")
     left = subprocess.run(search, cwd=tmp_path, capture_output=True, text=True)

@@ -40,7 +40,6 @@ FIXED = {
     "trainer/paceline/training/backends/parameter_server/server/followers.py": "10 s for a broken connection between servers to come back",
     "trainer/paceline/cli/observe_command.py": "20 s for the summary of a job that has already ended",
     "trainer/paceline/client/kubectl.py": "20 s for an answer of kubectl",
-    "trainer/paceline/keep_progress/framework_call.py": "120 s for the other ranks to finish their part of a save",
     "trainer/paceline_core/diagnosis/resume.py": "the grace period, which the warning's advice names",
     "operator/paceline_operator/decisions/node_penalties.py": "how long a node is excluded, which is no timeout",
     "trainer/paceline_core/lifecycle/limits.py": "the words themselves",

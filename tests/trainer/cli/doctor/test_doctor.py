@@ -75,6 +75,7 @@ def test_doctor_passes_when_run_as_a_training(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_bad_network_setting_fails_all_reduce_and_keeps_logs(tmp_path: Path) -> None:
     variables = environment() | {"GLOO_SOCKET_IFNAME": "missing0", "TMPDIR": str(tmp_path)}
+    variables.pop("GLOO_ENABLE_STORE_V2_API", None)  # An earlier test may have made a store in this process.
     done = subprocess.run(DOCTOR, env=variables, capture_output=True, text=True, timeout=280)
     findings = rows(done.stdout)
     assert done.returncode == 1
