@@ -119,7 +119,7 @@ def test_branch_has_a_new_name_the_new_arguments_and_the_projects_variables(tmp_
     assert "is not a run with --keep-progress" in paceline("submit", "--branch", "runs/aaaaaaaa", code=2)
 
     resource["metadata"]["uid"] = SECOND
-    resource["spec"]["runPolicy"] = {"keepProgress": True}
+    resource["spec"]["runPolicy"] = {"keepProgress": True, "suspend": True}
     pod_settings.add_volume(resource, "team:/data")
     store(tmp_path / "runs", resource)
     document = dry_run("--branch runs/bbbbbbbb@20 --workers 3 -- --lr 0.2")

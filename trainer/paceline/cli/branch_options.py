@@ -84,7 +84,7 @@ def add(document: Object, earlier: Object, origin: Mapping[str, Any], again: Seq
     commands = [Description(manifest=each).command for each in both]
     rows = [(name, *values) for name, values in arguments.differences(commands).items()]
     fields = manifest_differences.differences([scripts.to_yaml({"spec": each["spec"]}) for each in both])
-    left_out = ("].command", "].args", "runPolicy.branch", *again)
+    left_out = ("].command", "].args", "runPolicy.branch", "runPolicy.suspend", *again)
     rows += [row for row in fields if not any(each in row[0] for each in left_out)]
     changes = [f"{name}: {new} instead of {old}" for name, old, new in rows] + [
         f"{each}: given again" for each in again

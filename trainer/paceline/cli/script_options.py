@@ -3,7 +3,6 @@
 import argparse
 import os
 import re
-import shutil
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -53,8 +52,8 @@ class CommandParser(argparse.ArgumentParser):
         has_job = not takes_command or options.file is not None or options.words or _repeats(options)
         if not has_job and "_ARGCOMPLETE" not in os.environ:
             self.error("the following arguments are required: FILE, or -- COMMAND")
-        if takes_command and unknown and not os.path.exists(options.file or ".") and shutil.which(options.file):
-            self.error(f"{options.file} is a program; to run a command, put -- before it")
+        if takes_command and unknown and not os.path.exists(options.file or ".") and not options.file.suffix:
+            self.error(f"there is no file {options.file}; to run a command, put -- before it")
         return options, unknown
 
 

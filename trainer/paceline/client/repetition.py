@@ -72,7 +72,7 @@ def as_submitted(described: Description) -> Object | None:
 
 def submission(described: Description, changes: Changes) -> Submission:
     """Return the submission that repeats a run. Raises SpecError, which names everything that must be given again."""
-    run = f"--from {run_ids.short(described.uid)}".strip()
+    run = f"run {run_ids.short(described.uid)}".strip()
     document = as_submitted(described)
     if document is None:
         raise SpecError([f"{run}: {NOT_DESCRIBED}"])

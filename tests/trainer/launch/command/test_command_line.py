@@ -56,10 +56,11 @@ def test_help_shows_both_forms_and_one_is_required(command, capsys):
         assert "-- COMMAND ..." in output
 
 
-def test_command_without_the_dashes_is_told_to_add_them(capsys):
+@pytest.mark.parametrize(("verb", "program"), [("run", "sh"), ("submit", "only-in-the-image")])
+def test_command_without_the_dashes_is_told_to_add_them(capsys, verb, program):
     with pytest.raises(SystemExit):
-        main(["run", "sh", "train.sh"])
-    assert "sh is a program; to run a command, put -- before it" in capsys.readouterr().err
+        main([verb, program, "train.sh"])
+    assert f"there is no file {program}; to run a command, put -- before it" in capsys.readouterr().err
 
 
 def test_submit_makes_one_pod_with_results_and_without_checkpoints(capsys):

@@ -71,7 +71,7 @@ def origin(branch: Branch | None) -> list[str]:
     """Return the lines that name the run from which a run has branched, and what differs from it."""
     if branch is None:
         return []
-    where = f"step {branch.step:,}" if branch.step else "its newest checkpoint"
+    where = f"step {branch.step:,}" if branch.step else "what was then its newest checkpoint"
     lines = [f"Branched from {branch.name} at {where}.", *(f"  {each}" for each in branch.differences)]
     return [printable(line, LONGEST) for line in lines]
 

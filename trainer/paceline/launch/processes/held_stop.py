@@ -23,7 +23,7 @@ AGREEMENT_SHARE = 0.5  # Of the grace period.
 ANSWER_SECONDS = 2.0  # After their deadline, the ranks have this long to say why they have missed it.
 DONE = (StopStage.SAVED, StopStage.SIGNALED)
 NO_FOLDER = "runPolicy.keepProgress cannot apply, because there is no temporary folder; set TMPDIR to one"
-NOT_TRAINING = "no rank here is in a training loop whose progress can be kept"
+NOT_TRAINING = "the ranks here have already ended, or are in no training loop whose progress can be kept"
 NO_ANSWER = "the ranks have not answered"
 
 
