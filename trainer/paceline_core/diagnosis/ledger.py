@@ -85,11 +85,6 @@ class ScriptStart:
         return self.pause_seconds + self.rework_seconds
 
     @property
-    def is_repeating(self) -> bool:
-        """Return True if it has yet to reach the last step of the start before."""
-        return self.last_step < self.first_step + (self.repeated_steps or 0)
-
-    @property
     def step_seconds(self) -> float | None:
         """Return the mean duration of its steps, or None until it has made two."""
         steps = self.last_step - self.first_step - 1

@@ -112,8 +112,7 @@ def _seconds(seconds: float) -> str:
 
 def _with_repetition(seconds: float, start: ScriptStart | None) -> str:
     repeated = wording.repeated(start) if start and start.repeated_steps else ""
-    so_far = " so far" if start and start.is_repeating else ""
-    return f"{duration(seconds)}{so_far}" + (f", with {repeated}" if repeated else "")
+    return duration(seconds) + (f", with {repeated}" if repeated else "")
 
 
 def continuation(start: ScriptStart | None) -> str:
