@@ -62,7 +62,7 @@ def test_training_metrics_follow_its_lifecycle() -> None:
         status = api.status()
         assert of("productive_seconds_total") == status["goodput"]["productiveSeconds"]
         assert of("badput_seconds_total", reason="straggler") == status["goodput"]["lostSeconds"]["straggler"]
-        assert of("badput_seconds_total", reason="checkpoint") == 0
+        assert of("badput_seconds_total", reason="absent") == 0
 
     run(test)
 
