@@ -52,7 +52,8 @@ def store(to, resource, script=SOFTWARE):
     pod = PodBuilder(Subject.of(resource), Role.WORKER, 0).pod(0)
     settings = {"location": f"{to}/test/record/{resource['metadata']['uid']}"}
     variables = {description.VARIABLE: environment(pod)[description.VARIABLE], "PACELINE_RECORD": json.dumps(settings)}
-    run_pod(to, launch_of("coordinator-0"), "true", variables=variables)
+    code, errors = run_pod(to, launch_of("coordinator-0"), "true", variables=variables)
+    assert code == 0, errors
     run_pod(to, launch_of("worker-0"), script, variables=variables)
 
 
